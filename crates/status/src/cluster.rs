@@ -1,6 +1,6 @@
-//! Assigns the probes to the members, and says what the members report about each other.
+//! Matches probes to members, and collects what the members report about each other.
 //!
-//! A probe belongs to the member whose id it has returned: through a tunnel, a URL can lead to any server.
+//! A probe is matched by the member ID that it returned, because a tunnelled URL can lead to any server.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use crate::scrape::{Sample, Scrape};
 use crate::shell::Shell;
 use crate::text::printable;
 
-/// Further members are left out, and the report says so.
+/// Maximum number of members observed. The report mentions any that are omitted.
 pub(crate) const MEMBERS_MAX: usize = 64;
 
 /// The result of one observation.
 #[derive(Debug)]
 pub struct Cluster {
     pub(crate) id: Option<u64>,
-    /// In the order of their names.
+    /// Sorted by name.
     pub members: Vec<Member>,
-    /// If not, the members are those that the metrics name.
+    /// Whether a member list was received. If not, the members are derived from the metrics.
     pub(crate) is_listed: bool,
     pub(crate) probes: Vec<Probe>,
     /// Seconds since 1970.
@@ -33,13 +33,14 @@ pub struct Cluster {
 #[derive(Debug)]
 pub struct Member {
     pub listed: pb::Member,
-    /// Empty if no URL was asked.
+    /// Empty if no URL was probed.
     pub(crate) probe: Probe,
     /// Whether another server responds at its client URL.
     pub(crate) is_displaced: bool,
 }
 
-/// The list of the member that has applied most, in the cluster of the first endpoint that lists any.
+/// Returns the member list of the member with the highest applied index, within the cluster of the first endpoint that
+/// returned a list.
 pub(crate) fn newest_list(probes: &[Probe]) -> Option<&pb::MemberListResponse> {
     let listing = || probes.iter().filter(|probe| probe.list.is_some() && !probe.is_proxy());
     let cluster_id = |probe: &Probe| probe.header().map(|header| header.cluster_id);
@@ -74,7 +75,7 @@ impl Member {
         let rank = |it: &&Probe| {
             (it.responds(), !it.is_proxy(), it.status.is_some(), !it.is_balanced, it.is_given)
         };
-        // A separate port for HTTP does not show what clients see, unless the member has no other known URL.
+        // A separate HTTP port does not show what clients see, so use it only if the member has no other known URL.
         let at_url = probes.iter().find(|probe| member.has_url(&probe.url));
         let is_for_clients = |it: &&Probe| {
             it.responds() || it.header().is_some() || at_url.is_none() || member.has_url(&it.url)
@@ -109,7 +110,7 @@ impl Member {
         self.listed.id
     }
 
-    /// Its name, or else its id.
+    /// Returns the member's name, or its ID if it has no name.
     pub(crate) fn name(&self) -> String {
         match &*self.listed.name {
             "" => format!("{:x}", self.id()),
@@ -117,7 +118,7 @@ impl Member {
         }
     }
 
-    /// Its name and its id.
+    /// Returns the member's name and ID.
     pub(crate) fn title(&self) -> String {
         match &*self.listed.name {
             "" => self.name(),
@@ -137,17 +138,17 @@ impl Member {
         self.probe.scrape().filter(|_| self.responds())
     }
 
-    /// The duration of the latest call for its status.
+    /// Returns the duration of the latest `Status` call.
     pub fn response_time(&self) -> Duration {
         self.probe.local.times.last().copied().unwrap_or_default()
     }
 
-    /// Whether it responds, but refuses this user its status.
+    /// Whether the member responds but denies this user access to its status.
     pub fn is_denied(&self) -> bool {
         self.responds() && self.probe.has_responded && self.probe.status.is_none()
     }
 
-    /// Why it has given no status.
+    /// Returns the reason why the member returned no status.
     pub fn error(&self) -> Option<String> {
         match self.responds() {
             true => self.probe.login_error.as_ref().map(|error| format!("No status: {error}.")),
@@ -191,7 +192,7 @@ impl Cluster {
         told.or_else(|| self.responding().find(leads).map(Member::id))
     }
 
-    /// The given endpoints that do not respond, and belong to no known member.
+    /// Returns the user-specified endpoints that do not respond and belong to no known member.
     pub(crate) fn stray_endpoints(&self) -> impl Iterator<Item = &Probe> {
         let is_known = |probe: &Probe| {
             let is_http_port =
@@ -203,17 +204,17 @@ impl Cluster {
             .filter(move |probe| probe.is_given && !probe.responds() && !is_known(probe))
     }
 
-    /// The other members that can tell something about this one.
+    /// Returns the other members whose metrics are available to report on this member.
     pub(crate) fn witnesses(&self, id: u64) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(move |other| other.id() != id && other.scrape().is_some())
     }
 
-    /// What another member's metric says about this one.
+    /// Returns another member's metric sample about this member.
     pub(crate) fn reported(&self, name: &'static str, label: &str, id: u64) -> Option<&Sample> {
         self.witnesses(id).find_map(|other| other.probe.about(name, label, id))
     }
 
-    /// Why `at` gets no raft messages from the member with this id. Only the links of the leader always carry some.
+    /// Returns why `at` receives no raft messages from member `id`. Only the leader's links always carry traffic.
     pub(crate) fn link_fault(&self, at: &Member, id: u64) -> Option<LinkFault> {
         at.scrape()?;
         let probe = &at.probe;
@@ -239,14 +240,14 @@ impl Cluster {
         self.witnesses(id).filter_map(|other| self.link_fault(other, id)).collect()
     }
 
-    /// The entries that a member has applied less than the most advanced one.
+    /// Returns how many applied entries a member is behind the most advanced member.
     pub(crate) fn lag(&self, member: &Member) -> Option<u64> {
         let most = self.responding().filter_map(|other| other.probe.applied()).max()?;
         Some(most.saturating_sub(member.probe.applied().filter(|_| member.responds())?))
     }
 
-    /// The member and the name of each alarm. They come from the statuses, because a request for alarms is an entry of
-    /// the log. A member that is cut off may still have one that has ended.
+    /// Returns the member ID and name of each alarm. Alarms are read from the statuses, because an alarm request goes
+    /// through the raft log. A partitioned member may still report a cleared alarm.
     pub fn alarms(&self) -> BTreeSet<(u64, String)> {
         let parse = |error: &String| {
             let field = |name| error.split_whitespace().find_map(|word| word.strip_prefix(name));

@@ -1,6 +1,6 @@
-//! Starts a prober for each endpoint and for each member that these list, and decides when enough has been seen.
+//! Starts a prober for each endpoint and each listed member, and decides when the observation is complete.
 //!
-//! No step waits for another one, so an endpoint that hangs delays nothing.
+//! All steps run independently, so a hanging endpoint does not delay the others.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,18 +24,18 @@ use crate::text::printable;
 /// A cluster with any sign of a fault is observed for this long.
 const WINDOW: Duration = Duration::from_millis(3500);
 const TICK: Duration = Duration::from_millis(50);
-/// Each endpoint leaves the login to the previous one for this long.
+/// Time that each prober waits for the previous one to log in before trying itself.
 const LOGIN_STAGGER: Duration = Duration::from_millis(400);
-/// If no endpoint has listed the members after this time, those of the previous observation are asked.
+/// If no endpoint has returned a member list by this time, the members from the previous observation are probed.
 const LIST_WAIT: Duration = Duration::from_millis(500);
-/// Further URLs are not asked, and their members count as unseen.
+/// Maximum number of URLs probed. Members beyond the limit count as unseen.
 const PROBERS_MAX: usize = 64;
 
-/// Keeps the login and the list of members between observations, because a cluster without a quorum may give neither.
+/// Caches the login and the member list between observations, because a cluster without a quorum may provide neither.
 pub struct Observer {
     client: Arc<Client>,
     shell: Shell,
-    /// The time for first responses, if that is more than the window.
+    /// The timeout for first responses, if it is longer than the observation window.
     patience: Duration,
     login: watch::Sender<Option<Channel>>,
     list: Mutex<Option<pb::MemberListResponse>>,
@@ -52,7 +52,7 @@ impl Observer {
         self.login.send_replace(Some(login));
     }
 
-    /// Observes once, and then again until all members serve and have caught up, or `limit` has passed.
+    /// Observes repeatedly until all members are serving and caught up, or `limit` has elapsed. Observes at least once.
     pub async fn wait(&self, limit: Duration) -> Report {
         let began = Instant::now();
         let mut report = diagnose(&self.observe().await);
@@ -120,7 +120,7 @@ impl Observer {
     }
 }
 
-/// Waits, and notes how late this process has woken up.
+/// Sleeps for one tick, and records how late this process woke up.
 async fn tick(probers: &[Arc<Prober>]) {
     let began = Instant::now();
     sleep(TICK).await;
@@ -132,10 +132,10 @@ async fn tick(probers: &[Arc<Prober>]) {
     }
 }
 
-/// The client URLs of the members that have no endpoint of their own yet.
+/// Returns the client URLs of members that no probe reaches directly yet.
 fn missing_endpoints(list: &pb::MemberListResponse, probes: &[Probe]) -> Vec<Endpoint> {
     let is_found = |id| {
-        // A port that serves only metrics gives no header.
+        // A metrics-only port returns no response header.
         let is_own = |it: &Probe| it.header().is_some_and(|header| header.member_id == id);
         probes.iter().any(|it| is_own(it) && !it.is_balanced && !it.is_proxy())
     };

@@ -1,5 +1,5 @@
-//! What one endpoint has told during an observation. Each fact comes from its status, or else from its metrics, which
-//! need no login.
+//! The data collected from one endpoint during an observation. Each value comes from its status, falling back to its
+//! metrics, which require no login.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,14 +12,15 @@ use crate::scrape::{ClockOffset, Sample, Scrape};
 
 /// A call, a link or a disk that is silent for this long counts as hanging.
 pub(crate) const HANG: Duration = Duration::from_secs(2);
-/// A call has paused if it takes this much longer than the quickest one. A throttled container waits up to 100 ms.
+/// A call counts as paused if it takes this much longer than the fastest call. A throttled container waits up to 100
+/// ms.
 pub(crate) const LOCAL_PAUSE: Duration = Duration::from_millis(70);
-/// The same for a linearizable read. TCP sends a lost packet again after 200 ms.
+/// The pause threshold for linearizable reads. TCP retransmits a lost packet after 200 ms.
 pub(crate) const READ_PAUSE: Duration = Duration::from_millis(170);
 /// Selects all samples of a metric.
 pub(crate) const ALL: (&str, &str) = ("", "");
 
-/// Why an endpoint gives no response.
+/// The reason why an endpoint does not respond.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failure {
     Refused,
@@ -27,13 +28,13 @@ pub(crate) enum Failure {
     Other(String),
 }
 
-/// The calls of one kind, which are sent one after the other.
+/// A series of sequential calls of one kind.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Calls {
-    /// The durations of those that have succeeded.
+    /// The durations of the successful calls.
     pub(crate) times: Vec<Duration>,
     pub(crate) pending_since: Option<Instant>,
-    /// The error of the last one.
+    /// The error of the latest call.
     pub(crate) error: Option<String>,
 }
 
@@ -50,7 +51,7 @@ impl Calls {
         !self.times.is_empty() && !self.fail()
     }
 
-    /// The calls that have taken `margin` longer than the distance to the member explains.
+    /// Returns the calls that took `margin` longer than network latency to the member explains.
     pub(crate) fn pauses(&self, margin: Duration) -> Vec<Duration> {
         /// Two round trips between continents.
         const DISTANCE_MAX: Duration = Duration::from_millis(600);
@@ -60,8 +61,8 @@ impl Calls {
     }
 }
 
-/// The members that the latest linearizable reads have all listed. The cluster had them from the end of the first of
-/// these reads until the beginning of the last.
+/// The members that all recent linearizable reads listed. This membership held from the end of the first of these reads
+/// to the start of the last.
 #[derive(Debug, Clone)]
 pub(crate) struct Membership {
     ids: BTreeSet<u64>,
@@ -72,17 +73,17 @@ pub(crate) struct Membership {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Probe {
     pub(crate) url: String,
-    /// Whether the user has named this endpoint.
+    /// Whether the user specified this endpoint.
     pub(crate) is_given: bool,
-    /// For how long it has been asked, without the time in which this process was delayed.
+    /// How long the endpoint has been probed, excluding delays of this process.
     pub(crate) age: Duration,
-    /// For how long this process was delayed meanwhile. Calls pause then, whatever the member does.
+    /// How long this process was delayed while probing. Such delays pause calls regardless of the member's health.
     pub(crate) own_delay: Duration,
     pub(crate) is_connected: bool,
-    /// Whether gRPC has responded on the present connection, even with a refusal.
+    /// Whether gRPC has responded on the current connection, even with an error.
     pub(crate) has_responded: bool,
     pub(crate) failure: Option<Failure>,
-    /// Why there is no login, if the member demands one.
+    /// The reason why login failed, if the member requires one.
     pub(crate) login_error: Option<String>,
     pub(crate) certificate: Option<Arc<Expiry>>,
     pub(crate) status: Option<pb::StatusResponse>,
@@ -91,7 +92,7 @@ pub(crate) struct Probe {
     pub(crate) membership: Option<Membership>,
     pub(crate) local: Calls,
     pub(crate) reads: Calls,
-    /// The first and the latest. Both are of the same member.
+    /// The first and the latest scrape, both from the same member.
     pub(crate) scrapes: Option<[Arc<Scrape>; 2]>,
     pub(crate) scrape_error: Option<String>,
     pub(crate) clock: Option<ClockOffset>,
@@ -108,8 +109,8 @@ impl Probe {
         self.membership = Some(Membership { ids, from, until: began });
     }
 
-    /// Whether both had different members at the same time. The latest lists alone also differ if a member lags, or if
-    /// the members change.
+    /// Whether the two endpoints had different memberships at the same time. Comparing only the latest lists would also
+    /// flag a lagging member or a membership change.
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
         let (Some(one), Some(two)) = (&self.membership, &other.membership) else { return false };
         one.ids != two.ids && one.from.max(two.from) < one.until.min(two.until)
@@ -146,18 +147,18 @@ impl Probe {
         self.scrape().is_some_and(|scrape| scrape.at.elapsed() < HANG)
     }
 
-    /// Whether the latest request for metrics has succeeded, whatever gRPC does at this port.
+    /// Whether the latest metrics request succeeded, regardless of the state of gRPC on this port.
     pub(crate) fn serves_metrics(&self) -> bool {
         self.has_fresh_scrape() && self.scrape_error.is_none()
     }
 
-    /// The labels `state` and `reason` with which etched says what it is doing. Both are empty for etcd.
+    /// Returns the `state` and `reason` labels that etched reports for its current activity. Both are empty for etcd.
     pub(crate) fn phase(&self) -> (&str, &str) {
         let sample = self.positive("etched_member_state").next();
         sample.map(|it| (it.label("state"), it.label("reason"))).unwrap_or_default()
     }
 
-    /// Whether more time may bring a first status, a first read or a second scrape.
+    /// Whether waiting longer may yield a first status, a first read or a second scrape.
     pub(crate) fn is_incomplete(&self) -> bool {
         let awaits_read = self.reads.times.is_empty()
             && self.reads.pending_since.is_some()
@@ -166,7 +167,7 @@ impl Probe {
         self.failure.is_none() && (self.status.is_none() || awaits_read || awaits_scrape)
     }
 
-    /// Says why it does not respond.
+    /// Describes why the endpoint does not respond.
     pub(crate) fn silence(&self) -> String {
         let reason = match &self.failure {
             Some(Failure::Refused) => "the connection is refused",
@@ -190,7 +191,7 @@ impl Probe {
         self.scrape()?.value(name)
     }
 
-    /// The lower value of both scrapes, or 0.
+    /// Returns the lower of the metric's values in the two scrapes, or 0.
     pub(crate) fn lasting(&self, name: &str) -> f64 {
         let values = self.scrapes.iter().flatten().map(|scrape| scrape.value(name).unwrap_or(0.0));
         values.reduce(f64::min).unwrap_or(0.0)
@@ -210,14 +211,14 @@ impl Probe {
         self.scrapes.as_ref().map_or(Duration::ZERO, |[first, latest]| latest.at - first.at)
     }
 
-    /// By how much a counter has grown between the scrapes.
+    /// Returns the increase of a counter between the scrapes.
     pub(crate) fn growth(&self, name: &'static str, label: (&str, &str)) -> f64 {
         self.scrapes
             .as_ref()
             .map_or(0.0, |[first, latest]| latest.sum(name, label) - first.sum(name, label))
     }
 
-    /// Whether raft messages of this member have arrived here.
+    /// Whether this endpoint has received raft messages from member `id`.
     pub(crate) fn hears(&self, id: u64) -> bool {
         self.growth("etcd_network_peer_received_bytes_total", ("From", &format!("{id:x}"))) != 0.0
     }
@@ -232,7 +233,7 @@ impl Probe {
         told.or_else(|| Some(self.value("etcd_server_proposals_applied_total")? as u64))
     }
 
-    /// Whether proposals have waited at both scrapes, and none was applied in between.
+    /// Whether proposals were pending at both scrapes, and none was applied in between.
     pub(crate) fn has_stuck_proposals(&self) -> bool {
         self.lasting("etcd_server_proposals_pending") > 0.0
             && self.growth("etcd_server_proposals_applied_total", ALL) == 0.0
@@ -242,7 +243,7 @@ impl Probe {
         self.value("etched_wal_write_pending_seconds").unwrap_or(0.0)
     }
 
-    /// The bytes that count for the quota. etcd counts its whole file.
+    /// Returns the bytes that count towards the quota. etcd counts its whole database file.
     pub(crate) fn used_bytes(&self) -> Option<u64> {
         let name = match self.is_etched() {
             true => "etcd_mvcc_db_total_size_in_use_in_bytes",
@@ -262,7 +263,7 @@ impl Probe {
         self.value("etched_disk_available_bytes").map(|bytes| bytes as u64)
     }
 
-    /// The present time of a sync of the log. None while too few writes come.
+    /// Returns the current WAL fsync latency, or `None` if there are too few writes to measure it.
     pub(crate) fn sync_seconds(&self) -> Option<f64> {
         let syncs = self.growth("etcd_disk_wal_fsync_duration_seconds_count", ALL);
         let mean = self.growth("etcd_disk_wal_fsync_duration_seconds_sum", ALL) / syncs;

@@ -1,7 +1,7 @@
-//! Asks one endpoint again and again, and records each result in its [`Probe`] at once. The observer ends it.
+//! Polls one endpoint and records each result in its [`Probe`] immediately, until the observer cancels it.
 //!
-//! `Status` shows whether the process runs. A linearizable `MemberList` shows whether it reaches a quorum and has applied
-//! what is committed, and needs no permission for a key.
+//! `Status` shows whether the process is running. A linearizable `MemberList` shows whether the member reaches a quorum
+//! and has applied all committed entries, and requires no key permissions.
 
 use std::future::pending;
 use std::io::ErrorKind;
@@ -21,8 +21,8 @@ use crate::probe::{Calls, Failure, Probe};
 use crate::scrape::{ClockOffset, Scrape};
 use crate::text::printable;
 
-/// The intervals between calls, in turn. They differ, because a throttled process would delay regular calls all alike,
-/// which looks like distance.
+/// The intervals between calls, used in rotation. They vary because a throttled process would delay evenly spaced calls
+/// equally, which looks like network latency.
 const CALL_INTERVALS_MILLIS: [u64; 6] = [10, 10, 110, 10, 10, 40];
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(850);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
@@ -32,7 +32,7 @@ pub(crate) struct Prober {
     pub(crate) endpoint: Arc<Endpoint>,
     /// The channel whose token all probers use.
     pub(crate) login: watch::Sender<Option<Channel>>,
-    /// For how long it leaves the login to others. None if it must not send the password to this endpoint.
+    /// How long to wait for another prober to log in. `None` if the password must not be sent to this endpoint.
     pub(crate) login_delay: Option<Duration>,
     pub(crate) probe: Mutex<Probe>,
 }
@@ -111,8 +111,8 @@ impl Prober {
         }
     }
 
-    /// Returns when the member accepts the calls of the channel. A login is an entry of the log, and needs a quorum. So
-    /// there is none if a certificate or an earlier token is enough.
+    /// Returns once the member accepts calls on the channel. A login goes through the raft log and needs a quorum, so
+    /// it is skipped if a certificate or an earlier token suffices.
     async fn authenticate(&self, channel: &mut Channel) -> Result<(), Error> {
         let mut logins = self.login.subscribe();
         let has_user = self.client.user_name().is_some();
@@ -143,7 +143,7 @@ impl Prober {
         Ok(())
     }
 
-    /// Returns only after a success.
+    /// Returns only after a successful login.
     async fn log_in(&self, mut channel: Channel, delay: Option<Duration>) -> Channel {
         if let Some(delay) = delay {
             sleep(delay).await;
@@ -201,7 +201,7 @@ impl Prober {
             }
             Ok::<_, Error>(())
         };
-        // A learner refuses both kinds. The calls for the status notice a lost connection.
+        // A learner rejects both kinds of `MemberList`. The `Status` calls detect a lost connection.
         if list(false).await.is_ok() {
             while !self.update(|probe| probe.is_proxy()) {
                 let _ = self.timed(|probe| &mut probe.reads, list(true)).await;

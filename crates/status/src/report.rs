@@ -1,4 +1,4 @@
-//! The diagnosis. Its JSON and the ids of its findings are documented for scripts, so they only grow.
+//! The diagnosis. Its JSON format and finding IDs are documented for scripts, so they may only be extended.
 
 use serde::Serialize;
 
@@ -12,11 +12,11 @@ pub struct Report {
     pub cluster_id: Option<String>,
     pub takes_writes: Option<bool>,
     pub can_lose: Option<usize>,
-    /// The cluster takes writes, and all members serve, reach each other and have caught up.
+    /// Whether the cluster accepts writes, and all members are serving, connected and caught up.
     pub is_settled: bool,
     /// In the order of [`Cluster::members`](crate::Cluster::members).
     pub members: Vec<Row>,
-    /// The worst comes first.
+    /// Sorted with the most severe first.
     pub findings: Vec<Finding>,
     pub notes: Vec<Finding>,
     pub unseen: Vec<Unseen>,
@@ -53,10 +53,10 @@ pub struct Row {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// The cluster or a member does not serve.
+    /// The cluster or a member is not serving.
     Critical,
     Warning,
-    /// It needs no action.
+    /// No action is needed.
     Note,
 }
 
@@ -72,7 +72,7 @@ pub struct Finding {
     pub summary: String,
     pub evidence: String,
     pub advice: String,
-    /// The next command, for a shell. The advice says if it belongs on the member's machine.
+    /// The shell command to run next. The advice says if it must run on the member's machine.
     pub command: String,
 }
 
@@ -80,7 +80,8 @@ pub struct Finding {
 #[serde(rename_all = "camelCase")]
 pub struct Unseen {
     pub text: String,
-    /// Whether the health is unknown without it. What a kind of server never tells is not essential.
+    /// Whether the cluster's health is unknown without this information. Data that a kind of server never reports is
+    /// not essential.
     pub is_essential: bool,
 }
 

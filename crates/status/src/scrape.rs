@@ -5,7 +5,7 @@ use std::time::Instant;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 
-/// Samples of one page. Further ones are dropped; etcd has about 2,000.
+/// Maximum number of samples per scrape. The rest are dropped; etcd exports about 2,000.
 const SAMPLES_MAX: usize = 50_000;
 
 /// The only status code whose count is read.
@@ -19,7 +19,8 @@ pub(crate) struct ClockOffset {
 }
 
 impl ClockOffset {
-    /// `date` is the header of a response. It was written between the two times, and is rounded down to a second.
+    /// `date` is a response's `Date` header. It was generated between `sent` and `received`, and is rounded down to a
+    /// second.
     pub(crate) fn from_date(date: &str, sent: Timestamp, received: Timestamp) -> Option<Self> {
         let date = DateTimeParser::new().parse_timestamp(date).ok()?;
         let since = |time| date.duration_since(time).as_secs_f64();
@@ -34,7 +35,7 @@ impl ClockOffset {
         }
     }
 
-    /// By how much both clocks differ at least.
+    /// Returns the minimum difference between the two clocks.
     pub(crate) fn distance(self, other: Self) -> f64 {
         (self.min - other.max).max(other.min - self.max).max(0.0)
     }

@@ -1,6 +1,6 @@
-//! Writes commands for a POSIX shell that reach one cluster, whatever variables that shell has.
+//! Builds POSIX shell commands that target one cluster, regardless of the shell's environment variables.
 //!
-//! The options are variables before the command, because etcdctl refuses a flag whose variable is set.
+//! Options are passed as variables before the command, because etcdctl rejects a flag whose variable is also set.
 
 use std::path::{Path, absolute};
 
@@ -9,7 +9,7 @@ use etched_client::{ClientConfig, Timeouts};
 /// The connection options of an observation, without its endpoints and its password.
 #[derive(Debug, Clone, Default)]
 pub struct Shell {
-    /// Each begins with a space.
+    /// Variable assignments, each preceded by a space.
     variables: String,
 }
 
@@ -49,7 +49,8 @@ impl Shell {
     }
 }
 
-/// The text as one word. A terminal acts on control characters also between quotes, so they are replaced.
+/// Quotes `text` as one shell word. Control characters are replaced, because a terminal interprets them even inside
+/// quotes.
 fn quote(text: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:,@".contains(letter);
     match text.chars().all(is_plain) {

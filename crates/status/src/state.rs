@@ -1,20 +1,20 @@
-//! Decides in which state a member is: from its own responses, or else from what the others report about it.
+//! Determines a member's state from its responses, falling back to what the other members report about it.
 
 use crate::cluster::{Cluster, LinkFault, Member};
 use crate::probe::{Failure, HANG};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State<'c> {
-    /// A linearizable read has succeeded, or it is a learner that has caught up.
+    /// A linearizable read succeeded, or the member is a learner that has caught up.
     Serving,
-    /// It responds and shows no fault, but no read has proved that it serves.
+    /// The member responds and shows no fault, but no read has proved that it is serving.
     Running,
-    /// It does not respond here, and the others report no fault.
+    /// The member does not respond to this process, but its peers report no fault.
     Unseen,
     TlsFails,
-    /// It does not respond here in time, but the others hear it.
+    /// The member does not respond to this process in time, but its peers receive its messages.
     Slow,
-    /// Its client port accepts a connection and has never responded, but the others hear it.
+    /// The member's client port accepts connections and has never responded, but its peers receive its messages.
     Silent,
     CatchingUp,
     /// No member has a leader.
@@ -45,7 +45,7 @@ impl<'c> State<'c> {
         let reason = Some(reason).filter(|_| phase == "impaired");
         let is_stuck = probe.span() >= HANG && probe.has_stuck_proposals();
         let earlier = cluster.responding().filter_map(|other| other.probe.first_applied).max();
-        // A read proves more than indexes, which are of different moments.
+        // A successful read is better evidence than indexes, which were sampled at different times.
         let is_behind =
             probe.status.is_some() && !probe.reads.succeed() && probe.applied() < earlier;
         let is_cut_off = cluster.leader().is_some_and(|leader| {
@@ -93,9 +93,10 @@ impl<'c> State<'c> {
         let is_doubtful = probe.url.is_empty()
             && cluster.leader().is_none()
             && cluster.stray_endpoints().next().is_none();
-        // The client may only lack the options for TLS, as when it uses a plain port on loopback.
+        // The client may simply lack TLS options, for example when it uses a plaintext port on loopback.
         let has_tls_options = cluster.probes.iter().any(|it| it.is_given && it.is_secure());
-        // Without metrics, only a lost leader or the user confirms that a closed port is not just unreachable from here.
+        // Without metrics, a closed port may just be unreachable from here. Only a lost leader or a user-specified
+        // endpoint rules that out.
         let is_unconfirmed = cluster.witnesses(id).next().is_none()
             && cluster.leader().is_some_and(|leader| leader == id || !probe.is_given);
         match (&probe.failure, waiting) {
@@ -104,7 +105,7 @@ impl<'c> State<'c> {
             }
             (_, Some(reason)) => Self::Waiting(reason),
             _ if is_repairing => Self::Repairing,
-            // A forwarded port without a server behind it ends a handshake too.
+            // A forwarded port with no server behind it also aborts the handshake.
             (Some(Failure::Tls(_)), _) if !has_exited && has_tls_options => Self::TlsFails,
             _ if gets_snapshot(cluster, member) => Self::CatchingUp,
             _ if cluster.is_listed && member.listed.client_ur_ls.is_empty() => {
@@ -116,7 +117,7 @@ impl<'c> State<'c> {
             }
             // Behind mapped ports or a tunnel, the URL of a healthy member is refused too.
             (Some(Failure::Refused), _) if is_linked || is_unconfirmed => Self::Unseen,
-            // It runs, because its separate port for HTTP responds.
+            // The member is running, because its separate HTTP port responds.
             (Some(_), _) if probe.serves_metrics() => Self::Unseen,
             (Some(Failure::Refused), _) => Self::Down,
             _ if has_exited => Self::Down,
@@ -141,7 +142,7 @@ impl<'c> State<'c> {
         }
     }
 
-    /// Whether the member certainly acknowledges no entry, whatever the others do.
+    /// Whether the member is certain to acknowledge no entries, regardless of the other members.
     pub(crate) fn is_out(self) -> bool {
         matches!(
             self,
@@ -154,7 +155,7 @@ impl<'c> State<'c> {
         )
     }
 
-    /// Whether it is not known if the member does its part in raft.
+    /// Whether it is unknown if the member participates in raft.
     pub(crate) fn is_unknown(self) -> bool {
         matches!(self, Self::Running | Self::Unseen | Self::Slow | Self::Silent | Self::TlsFails)
     }
@@ -181,7 +182,7 @@ impl<'c> State<'c> {
     }
 }
 
-/// A transfer to a member that has gone counts as in flight until it times out.
+/// A transfer to a member that has disappeared counts as in flight until it times out.
 pub(crate) fn gets_snapshot(cluster: &Cluster, member: &Member) -> bool {
     cluster.reported("etcd_network_snapshot_send_inflights_total", "To", member.id()).is_some()
         && cluster

@@ -1,4 +1,5 @@
-//! The rules on observations that real processes do not give at will. `compat-tests/clusters` has the others.
+//! Tests the rules on observations that real processes cannot produce on demand. `compat-tests/clusters` covers the
+//! rest.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ fn calls(millis: &[u64]) -> Calls {
     Calls { times: millis.iter().copied().map(Duration::from_millis).collect(), ..Calls::default() }
 }
 
-/// A member that serves under the leader 1. `metrics` come before the usual ones; a line with `+` counts up from 0.
+/// A member that is serving under leader 1. `metrics` precede the default metrics; a value with `+` counts up from 0.
 pub(crate) fn serving(id: u64, metrics: &str) -> Probe {
     let mut page = format!("{metrics}\netched_repair_in_progress 0\n");
     for peer in 1..=3 {

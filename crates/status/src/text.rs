@@ -1,6 +1,6 @@
-//! Writes names, sizes and times for a person.
+//! Formats names, sizes and times for display.
 
-/// Characters of a text from a cluster. The rest is cut off.
+/// Maximum number of characters shown of a string from the cluster.
 const CHARACTERS_MAX: usize = 300;
 
 /// Escapes what could control a terminal, begin a line, or change the direction of the text.

@@ -1,4 +1,4 @@
-//! Rules about certificates that expire, and renewals that have not arrived.
+//! Rules about expiring certificates and renewals that have not been deployed.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,13 @@ use crate::text::{date, printable};
 const DAY: i64 = 86_400;
 /// As in the alert `EtcdCertificateExpires`.
 const NOTICE: i64 = 14 * DAY;
-/// Certificates of one member. It exports fewer.
+/// Maximum number of certificates read per member. A member exports fewer than this.
 const CERTIFICATES_MAX: usize = 100;
 const INSTALL: &str =
     "Install the current files on its machine; with etchedutl cluster, run its install.sh again.";
 
-// Without the placeholder, these would use the folder in the working directory, which may be another cluster's.
+// Without the placeholder, these commands would use the working directory's cluster directory, which may belong to
+// another cluster.
 const RENEW: &str = "etchedutl cluster renew --dir CLUSTER_FOLDER";
 const LIST: &str = "etchedutl cluster list --dir CLUSTER_FOLDER";
 
@@ -30,7 +31,7 @@ struct Certificate<'p> {
     name: &'p str,
 }
 
-/// etcd exports none, but shows one in the handshake.
+/// etcd exports no certificate metrics, but presents one certificate in the TLS handshake.
 fn certificates(probe: &Probe) -> BTreeSet<Certificate<'_>> {
     let samples =
         probe.positive("etched_certificate_expiry_timestamp_seconds").take(CERTIFICATES_MAX);
@@ -72,7 +73,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
             .into_iter()
             .filter(|it| it.expiry < facts.cluster.now + NOTICE)
         {
-            // All members name the same CAs and callers.
+            // All members report the same CAs and client certificates.
             if it.kind.is_empty() || named.insert((it.name, it.expiry)) {
                 findings.push(expires(facts, member, it));
             }
@@ -91,7 +92,7 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
         "ca" => format!("The certificate of the CA \"{name}\""),
         _ => format!("The certificate of the {port} \"{name}\""),
     };
-    // A program renews a certificate that lasts only hours. Only the handshake shows for how long one was issued.
+    // A certificate that lasts only hours is renewed automatically. Only the handshake reveals its total lifetime.
     let is_short_lived = member.probe.certificate.as_ref().is_some_and(|shown| {
         !shown.is_near() && shown.time < now + NOTICE && expiry - now > (shown.time - now) / 2
     });
@@ -114,7 +115,7 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
 /// A member that was added later has a newer certificate too. So this is a warning only if most members were renewed
 /// together.
 fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<Finding> {
-    /// The certificates of one command differ by no more seconds.
+    /// Maximum difference in seconds between the expiry times of certificates issued by one command.
     const SAME_COMMAND: i64 = 2;
     let expiry = |it: &Member| {
         Some(

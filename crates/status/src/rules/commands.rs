@@ -1,6 +1,8 @@
-//! The commands of the findings. Each one reaches the cluster or the machine that its finding is about, or fails.
+//! The commands suggested by findings. Each one either reaches the cluster or machine that the finding is about, or
+//! fails.
 //!
-//! None uses etcdctl's `--cluster`: through a tunnel, an advertised URL can lead to any server.
+//! They avoid etcdctl's `--cluster`, because an advertised URL can lead to any server when the user connects through a
+//! tunnel.
 
 use std::net::IpAddr;
 
@@ -11,7 +13,7 @@ use crate::probe::Probe;
 pub(super) const DISK_LOAD: &str = "iostat -x 1 5";
 
 impl Facts<'_> {
-    /// A command that only reads, at all endpoints that the user has given.
+    /// Builds a read-only command for all user-specified endpoints.
     pub(super) fn at_given_endpoints(&self, command: &str) -> String {
         let given = self.cluster.probes.iter().filter(|probe| probe.is_given);
         self.cluster.shell.command(&endpoints(given), command)
@@ -21,14 +23,15 @@ impl Facts<'_> {
         self.at_given_endpoints("etchedutl status --wait")
     }
 
-    /// A command at one given endpoint that has responded as this cluster; that of `subject`, if possible.
+    /// Builds a command for one user-specified endpoint that responded as this cluster, preferring the endpoint of
+    /// `subject`.
     pub(super) fn at_cluster(&self, subject: Option<&Member>, command: &str) -> String {
         let cluster = self.cluster;
         let is_same_cluster = |probe: &&Probe| {
             probe.header().is_some_and(|header| Some(header.cluster_id) == cluster.id)
                 && subject.is_none_or(|it| !it.probe.contradicts(probe))
         };
-        // Servers that were each started alone have the same ids, and only one of them is in the report.
+        // Servers that were each started standalone have the same IDs, and the report includes only one of them.
         let rank = |probe: &&Probe| {
             let is_at = |member: &Member| member.probe.url == probe.url;
             let is_reported = cluster.members.iter().any(is_at);
@@ -38,21 +41,22 @@ impl Facts<'_> {
         cluster.shell.command(&endpoints(best), command)
     }
 
-    /// Commands at the members that have given their status, and are in one cluster with `subject`.
+    /// Builds commands for the members that returned a status and belong to the same cluster as `subject`.
     pub(super) fn at_all_members(&self, subject: &Member, script: &str) -> String {
         let probes = self.cluster.members.iter().filter(|it| it.status().is_some());
         let probes = probes.map(|it| &it.probe).filter(|it| !it.contradicts(&subject.probe));
         self.cluster.shell.script(&endpoints(probes), script)
     }
 
-    /// The usual name of a member's systemd unit. For a silent member, it is known only if the others all have the same.
+    /// Returns the usual name of a member's systemd unit. For an unresponsive member, it is known only if all other
+    /// members use the same name.
     fn unit(&self, member: Option<&Member>) -> Option<&'static str> {
         let name = |it: &Member| Some(if it.scrape()?.is_etched() { "etched" } else { "etcd" });
         let mut names = self.cluster.members.iter().filter_map(name);
         member.and_then(name).or_else(|| names.next().filter(|first| names.all(|it| it == *first)))
     }
 
-    /// Without a member, it is the log at the first endpoint.
+    /// Without a member, the command shows the log of the first endpoint.
     pub(super) fn log_command(&self, member: Option<&Member>) -> String {
         let command =
             format!("journalctl -u {} -n 50", self.unit(member).unwrap_or("etched -u etcd"));
@@ -73,13 +77,13 @@ impl Facts<'_> {
     }
 }
 
-/// Without any, a placeholder makes the command fail. An empty value would select etcdctl's default.
+/// With no endpoints, returns a placeholder that makes the command fail. An empty value would select etcdctl's default.
 fn endpoints<'p>(probes: impl IntoIterator<Item = &'p Probe>) -> String {
     let urls: Vec<&str> = probes.into_iter().map(|probe| &*probe.url).collect();
     if urls.is_empty() { "MEMBER_URL".to_owned() } else { urls.join(",") }
 }
 
-/// A command that only reads, on the machine of a member.
+/// Builds a read-only command to run on a member's machine.
 pub(super) fn on_machine(member: &Member, command: &str) -> String {
     Machine::of(member).run(command)
 }
@@ -103,7 +107,7 @@ impl<'m> Machine<'m> {
         all.iter().find(|it| **it != Self::Local).or(all.first()).copied().unwrap_or(Self::Unknown)
     }
 
-    /// None for a host that ssh or a shell could take for something else.
+    /// Returns `None` for a host name that ssh or a shell could misinterpret.
     fn parse(url: &'m str) -> Option<Self> {
         let (scheme, address) = url.split_once("://")?;
         if scheme.starts_with("unix") {

@@ -33,7 +33,8 @@ impl<'c> Facts<'c> {
         self.voters(|state| !state.is_out()).len() < self.cluster.quorum()
     }
 
-    /// None if it is not known. A read proves a quorum of processes, but not of disks.
+    /// Whether the cluster commits entries, or `None` if unknown. A read proves that a quorum of processes works, but
+    /// not that their disks do.
     pub(super) fn commits(&self) -> Option<bool> {
         self.cluster.responding().next()?;
         let count = |wanted| self.voters(|state| state == wanted).len();
@@ -47,7 +48,7 @@ impl<'c> Facts<'c> {
         }
     }
 
-    /// The faults of the link between two members, each with a sentence.
+    /// Returns the faults of the link between two members, each with a description.
     pub(super) fn link(&self, one: &Member, other: &Member) -> Vec<(LinkFault, String)> {
         let describe = |(at, from): (&Member, &Member)| {
             let fault = self.cluster.link_fault(at, from.id())?;

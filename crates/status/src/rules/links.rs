@@ -20,7 +20,8 @@ pub(super) fn cut_off(facts: &Facts<'_>, member: &Member) -> Finding {
     explain(facts, member, Finding { peer, ..finding }, facts.links(member))
 }
 
-/// The broken links between members that have no finding of their own. The end with more of them is named first.
+/// Reports broken links between members that have no finding themselves. The member with more broken links is named
+/// first.
 pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
     let mut members =
         facts.members(|it| matches!(it, State::Serving | State::Running | State::NoLeader));
@@ -47,12 +48,12 @@ pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Whether the server at this member's peer URL has answered the others, and a cause is known for which they have no link.
+/// Whether the server at this member's peer URL responded to the other members, but the link failed for a known reason.
 pub(super) fn is_rejected(facts: &Facts<'_>, member: &Member) -> bool {
     facts.cluster.faults_towards(member.id()).into_iter().any(|fault| rejection(fault).is_some())
 }
 
-/// The id of the finding and its advice, if this fault names its cause.
+/// Returns the finding's ID and advice, if the fault identifies its cause.
 fn rejection(fault: LinkFault) -> Option<(&'static str, &'static str)> {
     Some(match fault {
         LinkFault::Tls => (

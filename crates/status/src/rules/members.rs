@@ -1,4 +1,5 @@
-//! One finding for each member that does not serve. No advice changes the members unless there is a quorum for that.
+//! Reports one finding for each member that is not serving. A membership change is advised only if there is a quorum
+//! for it.
 
 use super::commands::{DISK_LOAD, on_machine};
 use super::facts::{Facts, sentences};
@@ -24,7 +25,7 @@ fn fault(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Finding
     let critical = |id, predicate| Finding::for_member(id, Critical, member, predicate);
     Some(match state {
         State::Serving | State::Running | State::Unseen | State::NoLeader => return None,
-        // It only waits for the others.
+        // The member is only waiting for the others.
         State::Stalled | State::CutOff if facts.commits() == Some(false) && facts.lacks_quorum() => return None,
         State::CutOff => links::cut_off(facts, member),
         State::Down | State::Hangs | State::NotStarted if links::is_rejected(facts, member) => links::cut_off(facts, member),
@@ -95,7 +96,7 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
         }
         _ => String::new(),
     };
-    // A silent member does not tell which server it runs. etcd would start empty where the data were moved away.
+    // An unresponsive member does not reveal which server it runs. etcd would start empty if its data were moved away.
     let has_etcd =
         facts.cluster.members.iter().filter_map(Member::scrape).any(|it| !it.is_etched());
     let moved = if has_etcd {
@@ -135,7 +136,7 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
         .evidence("Its metrics say so, and it completes no requests meanwhile.")
         .advise("Wait, and stop no other member.", facts.wait_command());
     }
-    // etched tells whether its log hangs, and responds to heartbeats even then. etcd does neither.
+    // etched reports a stalled WAL, and keeps responding to heartbeats during the stall. etcd does neither.
     if member.probe.is_etched()
         && facts.commits() == Some(true)
         && !facts.cluster.faults_towards(member.id()).is_empty()

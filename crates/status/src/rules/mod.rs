@@ -1,4 +1,4 @@
-//! Makes the report of an observation. Each module below has the rules of one subject.
+//! Builds the report from an observation. Each submodule contains the rules for one subject.
 
 mod certificates;
 mod commands;
@@ -71,7 +71,7 @@ pub(crate) fn is_calm(cluster: &Cluster) -> bool {
         !probe.span().is_zero()
             && probe.local.times.iter().all(|time| *time < LOCAL_PAUSE)
             && probe.local.pauses(LOCAL_PAUSE).is_empty()
-            // The next heartbeat often shows TCP a loss before its timeout does.
+            // The next heartbeat often lets TCP detect a loss before its retransmission timeout.
             && probe.reads.pauses(LOCAL_PAUSE).is_empty()
             && !packet_loss::has_lost_segments(probe)
             && !speed::may_have_slow_disk(probe)

@@ -12,7 +12,7 @@ const SENT: &str = "etched_peer_sent_segments_total";
 const LOST: &str = "etched_peer_lost_segments_total";
 /// As in the alert `EtcdPacketLoss`.
 const LOST_SHARE: f64 = 0.02;
-/// Fewer lost segments may be chance.
+/// Minimum number of lost segments to report. Fewer losses may be coincidence.
 const LOST_MIN: f64 = 4.0;
 
 /// The segments between the leader and some followers, in both directions.
@@ -44,7 +44,7 @@ impl Segments {
 pub(super) fn findings(members: &[&Member], leader: Option<u64>) -> Vec<Finding> {
     let Some(leader) = members.iter().find(|it| Some(it.id()) == leader) else { return Vec::new() };
     let link = |follower: &Member| Segments::between(leader, &[follower]);
-    // Neither end of a link between members of etcd has counts.
+    // A link between two etcd members has no counters at either end.
     let followers: Vec<_> = members.iter().copied().filter(|it| link(it).sent > 0.0).collect();
     // The leader is the common end of all links.
     let all = Segments::between(leader, &followers);

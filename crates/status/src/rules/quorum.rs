@@ -26,7 +26,7 @@ pub(super) fn outages(facts: &Facts<'_>) -> Vec<Finding> {
     separate_clusters(facts).or_else(|| different_lists(facts)).into_iter().chain(outage).collect()
 }
 
-/// Says why an endpoint is of no use. The port for metrics tells the state of a member in standby.
+/// Describes why an endpoint is unusable. The metrics port reports the state of a member in standby.
 fn describe(probe: &Probe) -> String {
     let Some(state) = probe.positive("etched_member_state").next() else { return probe.silence() };
     let state = printable(&format!("{} {}", state.label("state"), state.label("reason")));
@@ -115,8 +115,8 @@ fn shares_peer_url(facts: &Facts<'_>, probe: &Probe) -> bool {
     urls.any(|url| facts.cluster.members.iter().any(|it| it.listed.peer_ur_ls.contains(url)))
 }
 
-/// Members that were each started alone with the default peer URL have the same ids, so their URLs are compared too.
-/// `--force-new-cluster` keeps the id of the cluster as well.
+/// Members that were each started standalone with the default peer URL have the same IDs, so their URLs are compared
+/// too. `--force-new-cluster` also keeps the cluster ID.
 fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
     let is_related = |it: &&Probe| !it.is_proxy() && (it.is_given || shares_peer_url(facts, it));
     let probes: Vec<&Probe> = facts.cluster.probes.iter().filter(is_related).collect();
@@ -148,7 +148,7 @@ fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
     })
 }
 
-/// etcd 3.4 is left out, because its list is never linearizable.
+/// Skips etcd 3.4, because its member list is never linearizable.
 fn different_lists(facts: &Facts<'_>) -> Option<Finding> {
     let is_current = |member: &&Member| {
         member.probe.reads.succeed()

@@ -1,4 +1,4 @@
-//! Rules about alarms, the quota, the history and free space. The thresholds are those of the alerts.
+//! Rules about alarms, the quota, the history and free space. The thresholds match the alerting rules.
 
 use super::commands::on_machine;
 use super::facts::Facts;
@@ -10,10 +10,10 @@ use crate::text::size;
 
 const QUOTA_SHARE_MAX: f64 = 0.8;
 const FREE_BYTES_MIN: u64 = 500_000_000;
-/// A history that nobody compacts is reported from this share of the quota, or from this many revisions.
+/// An uncompacted history is reported once it reaches this share of the quota, or this many revisions.
 const HISTORY_SHARE_MAX: f64 = 0.25;
 const HISTORY_REVISIONS_MAX: f64 = 100_000.0;
-/// For this many seconds after a compaction, somebody is taken to compact regularly.
+/// Compaction is assumed to run regularly for this many seconds after the last one.
 const COMPACTED_RECENTLY: f64 = 86_400.0;
 
 pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
@@ -38,11 +38,11 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
     facts.cluster.alarms().into_iter().filter_map(finding).collect()
 }
 
-/// `witness` is the member of the alarm, or another one if that has given no status.
+/// `witness` is the member that raised the alarm, or another member if that one returned no status.
 fn no_space(facts: &Facts<'_>, finding: Finding, member: &Member, witness: &Member) -> Finding {
     const BELOW: &str = "The store is well below this quota. Check the free space and the quota on that member's machine.";
     let probe = &witness.probe;
-    // etched ends the alarm by itself. etcdctl disarms all alarms at once, also CORRUPT.
+    // etched clears the alarm automatically. etcdctl disarms all alarms at once, including CORRUPT.
     let disarms =
         !probe.is_etched() && facts.cluster.alarms().iter().all(|(_, name)| name == "NOSPACE");
     let is_below_quota = probe.quota_bytes().is_some() && share(probe) < QUOTA_SHARE_MAX;
@@ -102,7 +102,7 @@ fn no_compaction(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let is_enabled = probe.value("etched_auto_compaction_enabled").map(|value| value == 1.0);
     let is_compacted = is_enabled == Some(true)
         || compacted > 0.0 && (is_young || is_recent("etcd_debugging_mvcc_db_compaction_last"));
-    // etcd does not report its retention, and compacts for the first time when that has passed.
+    // etcd does not report its retention period, and first compacts only after that period has elapsed.
     let may_be_retained = is_enabled.is_none() && is_young && share(probe) <= QUOTA_SHARE_MAX;
     let is_large = kept >= HISTORY_REVISIONS_MAX || share(probe) >= HISTORY_SHARE_MAX;
     let severity =
@@ -136,7 +136,8 @@ fn revisions(probe: &Probe) -> Option<(f64, f64)> {
     Some((told.or_else(|| probe.value("etcd_debugging_mvcc_current_revision"))?, compacted))
 }
 
-/// The advice and the command that lower what the quota counts. `ending` follows the command if the member is etcd.
+/// Returns the advice and the command for reducing quota usage. `ending` is appended to the command if the member runs
+/// etcd.
 fn shrink(facts: &Facts<'_>, member: &Member, ending: &str) -> (&'static str, String) {
     const COMPACT: &str = "To keep the history, raise --quota-backend-bytes. This command discards all old revisions for \
                            good; if that is not enough, delete keys first.";
@@ -146,7 +147,8 @@ fn shrink(facts: &Facts<'_>, member: &Member, ending: &str) -> (&'static str, St
                               compact first, or raise --quota-backend-bytes.";
     let probe = &member.probe;
     let in_use = member.status().map(|status| status.db_size_in_use as f64);
-    // etcd counts the free pages of its file too. If they are half of the quota, the history can stay.
+    // etcd also counts the free pages of its database file. If less than half of the quota is in use, the history can
+    // be kept.
     let has_free_pages = !probe.is_etched()
         && in_use.zip(probe.quota_bytes()).is_some_and(|(used, quota)| used < quota as f64 / 2.0);
     let history =

@@ -1,6 +1,7 @@
-//! Rules about members that serve, but slowly: their disks, processors, links and clients.
+//! Rules about members that serve slowly because of their disks, CPUs, links or clients.
 //!
-//! A distant member is evenly slow, and that is no fault. So these rules count pauses beyond the quickest call.
+//! A distant member is uniformly slow, which is not a fault. These rules therefore count pauses relative to the fastest
+//! call.
 
 use std::time::Duration;
 
@@ -18,19 +19,19 @@ use crate::text::{millis, printable, size};
 const SLOW_SYNC_SECONDS: f64 = 0.1;
 /// As in the alert `EtcdMemberStarved`.
 const LATE_TICK_SECONDS: f64 = 0.075;
-/// Fewer pauses may be one election or one compaction.
+/// Minimum number of pauses to report. Fewer may be due to a single election or compaction.
 const PAUSES_MIN: usize = 3;
-/// A client is busy from this many requests, or bytes, in a second.
+/// A client counts as busy at this many requests or bytes per second.
 const BUSY_REQUESTS: f64 = 1000.0;
 const BUSY_BYTES: f64 = 50e6;
-/// This many proposals at one member are a queue.
+/// Number of pending proposals at which a member counts as having a backlog.
 const QUEUED_PROPOSALS: f64 = 200.0;
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     let members = facts.members(|state| {
         matches!(state, State::Serving | State::Running | State::CatchingUp | State::Stalled)
     });
-    // A member that answers only HTTP has not joined yet, and has a finding for that.
+    // A member that serves only HTTP has not joined yet, which is reported separately.
     let members: Vec<_> =
         members.into_iter().filter(|it| it.responds() && it.probe.has_responded).collect();
     let mut findings: Vec<_> = members
@@ -72,7 +73,7 @@ fn pauses(probe: &Probe, calls: &Calls, margin: Duration) -> Option<String> {
         .then(|| describe(probe, &pauses))
 }
 
-/// Whether `time` is at least one of this many `parts` of the observation, beyond the delay of this process.
+/// Whether `time`, less the delay of this process, is at least `1 / parts` of the observation.
 fn fills(probe: &Probe, time: Duration, parts: u32) -> bool {
     time >= probe.own_delay + (probe.age + probe.own_delay) / parts
 }
@@ -96,7 +97,8 @@ fn starved(member: &Member) -> Option<Finding> {
     ))
 }
 
-/// etched measures its own delay. That shows starvation also if all calls are evenly slow, or none completes.
+/// etched measures its own timer delay, which reveals CPU starvation even if all calls are uniformly slow or none
+/// completes.
 fn late_ticks(member: &Member, all: &[&Member]) -> Option<Finding> {
     let delay = |member: &Member| member.probe.value("etched_recent_tick_delay_seconds");
     let seconds = delay(member).filter(|seconds| *seconds > LATE_TICK_SECONDS)?;
@@ -114,7 +116,7 @@ pub(super) fn slow_member(member: &Member, evidence: String) -> Finding {
         )
 }
 
-/// Pauses also show a saturated link, and packets that a proxy or etcd has lost.
+/// Pauses also reveal a saturated link, and packet loss at a proxy or an etcd member.
 fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     let serving = facts.voters(|state| state == State::Serving).into_iter();
     let (leader, followers): (Vec<_>, Vec<_>) =
@@ -123,7 +125,7 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     if followers.len() < 2 {
         return Vec::new();
     }
-    // A load or an election delays all members alike.
+    // High load or an election delays all members equally.
     let shared = followers.iter().chain(&leader).map(|it| link_pauses(it).1).min();
     let excess = |member: &Member| link_pauses(member).1.saturating_sub(shared.unwrap_or_default());
     let count = |member: &Member| link_pauses(member).0;
@@ -161,9 +163,10 @@ fn slow_link(member: &Member, follower: &Member) -> Finding {
     packet_loss::slow_link(member, evidence)
 }
 
-/// The address, requests and bytes in a second of the busiest client. etcd counts only all clients together.
+/// Returns the busiest client's address, requests per second and bytes per second. etcd reports only totals for all
+/// clients.
 fn busiest(probe: &Probe) -> Option<(String, f64, f64)> {
-    /// A member counts 200 addresses.
+    /// A member tracks up to 200 addresses.
     const CLIENTS_MAX: usize = 256;
     let seconds = Some(probe.span().as_secs_f64()).filter(|seconds| *seconds > 0.0)?;
     if !probe.is_etched() {
@@ -185,7 +188,7 @@ fn busiest(probe: &Probe) -> Option<(String, f64, f64)> {
     loads.max_by(|a, b| load(a).total_cmp(&load(b)))
 }
 
-/// 1 or more for a busy client.
+/// Returns the client's relative load, which is at least 1 for a busy client.
 fn load((_, requests, bytes): &(String, f64, f64)) -> f64 {
     (requests / BUSY_REQUESTS).max(bytes / BUSY_BYTES)
 }

@@ -1,4 +1,4 @@
-//! Lists what an observation has not shown.
+//! Lists what an observation could not determine.
 
 use super::facts::{Facts, names};
 use crate::cluster::{MEMBERS_MAX, Member};

@@ -1,4 +1,4 @@
-//! Rules about what members also warn of in their logs: clocks, versions, limits and settings.
+//! Rules about conditions that members also warn about in their logs: clocks, versions, limits and settings.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +15,9 @@ use crate::text::printable;
 const DRIFT_SECONDS_MAX: f64 = 1.0;
 /// As in etcd's warning.
 const OPEN_FILES_SHARE_MAX: f64 = 0.8;
-/// The files that etched keeps for its store.
+/// Number of file descriptors that etched reserves for its store.
 const RESERVED_FILES: f64 = 150.0;
-/// For each minor release, the first patch that refuses the same transactions as etched.
+/// For each minor etcd release, the first patch release that rejects the same transactions as etched.
 const ADVISED_RELEASES: [(&str, u32); 2] = [("3.5", 33), ("3.6", 14)];
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
@@ -122,7 +122,7 @@ fn downgrade(facts: &Facts<'_>) -> Option<Finding> {
 fn open_files(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let open = member.probe.value("process_open_fds")?;
     let limit = member.probe.value("process_max_fds").filter(|limit| *limit > 0.0)?;
-    // etched keeps up to 9/16 of a small limit for its store, its peers and its metrics, and an eighth of a large one.
+    // For its store, peers and metrics, etched reserves up to 9/16 of a small limit, and an eighth of a large one.
     let usable = match member.probe.is_etched() {
         true => (limit * 7.0 / 16.0).max(limit * 7.0 / 8.0 - RESERVED_FILES),
         false => limit,
@@ -149,7 +149,7 @@ fn dropped_audit_lines(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     })
 }
 
-/// A note, because a limit that stops one client protects the others.
+/// This is only a note, because a limit that stops one client protects the others.
 fn refused_requests(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let refused =
         member.probe.growth("grpc_server_handled_total", ("grpc_code", REFUSED_FOR_A_LIMIT));
