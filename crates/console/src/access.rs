@@ -1,11 +1,11 @@
-//! Who may use the console: only the page that was opened with the address on the terminal.
+//! Access control: only the page opened from the URL printed on the terminal may use the console.
 //!
 //! ```text
 //! terminal: http://127.0.0.1:PORT/#SECRET ──browser──> POST /api/session with SECRET ──> token, once
 //!                                                       every other request of the page has the token in a header
 //! ```
-//! Browsers send the part behind `#` to no server. The page keeps the token in the storage of its origin, not in a cookie:
-//! browsers send cookies to all ports of a host.
+//! Browsers never send the URL fragment to a server. The page keeps the token in its origin's storage rather than in a
+//! cookie, because browsers send cookies to all ports of a host.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -16,13 +16,13 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 
-/// The only route without a token: it gives one.
+/// The route that issues the token, and the only one that does not require it.
 pub(crate) const SESSION_PATH: &str = "/api/session";
-/// Names by which a browser on this machine reaches a port of the loopback interface. Every other name may belong to
-/// somebody who lets it lead here (DNS rebinding).
+/// Host names that a local browser uses for the loopback interface. Any other name could be pointed here by an attacker
+/// (DNS rebinding).
 const LOOPBACK_HOSTS: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
 
-/// Nothing comes from elsewhere, no script is in the text of the page, and no other page can contain this one.
+/// Forbids external resources, inline scripts, and embedding in other pages.
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
@@ -42,24 +42,24 @@ const HEADERS: [(HeaderName, &str); 8] = [
 
 /// The secrets of one console.
 pub(crate) struct SessionAuth {
-    /// The secret of the address that has not been used yet.
+    /// The secret in the current, unused URL.
     one_time_secret: Mutex<String>,
     token: String,
 }
 
 impl SessionAuth {
     /// # Errors
-    /// The operating system gives no random numbers.
+    /// Fails if the operating system cannot provide random numbers.
     pub(crate) fn new() -> Result<Self, getrandom::Error> {
         Ok(Self { one_time_secret: Mutex::new(secret()?), token: secret()? })
     }
 
-    /// The secret for the next address.
+    /// Returns the secret for the next URL.
     pub(crate) fn one_time_secret(&self) -> String {
         self.one_time_secret.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Gives the token for the secret of an address, which works only once.
+    /// Exchanges a URL's single-use secret for the session token.
     pub(crate) fn exchange(&self, given: &str) -> Option<String> {
         let mut unused = self.one_time_secret.lock().unwrap_or_else(PoisonError::into_inner);
         if !constant_time_eq(given, &unused) {
@@ -83,17 +83,17 @@ fn secret() -> Result<String, getrandom::Error> {
     Ok(BASE64_URL_SAFE_NO_PAD.encode(bytes))
 }
 
-/// Compares in a time that does not depend on where the texts differ.
+/// Compares two strings in a time that does not depend on where they differ.
 fn constant_time_eq(given: &str, secret: &str) -> bool {
     let differences = given.bytes().zip(secret.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
     given.len() == secret.len() && differences == 0
 }
 
-/// Whether the request was sent to a name of this machine, and by no page of another origin.
+/// Whether the request is addressed to a loopback host name and is not cross-origin.
 fn is_local_origin(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"));
     let Some(host) = text(header::HOST) else { return false };
-    // Behind a tunnel the port is another one.
+    // Ignore the port, which differs behind a tunnel.
     let name = host.rsplit_once(':').map_or(host, |(name, port)| {
         if port.bytes().all(|byte| byte.is_ascii_digit()) { name } else { host }
     });

@@ -23,11 +23,11 @@ use prost::Message;
 use crate::sorter::Sorter;
 use crate::table::{Table, TableWriter};
 
-/// Revisions whose keys are kept. Each needs as much disk as its keys and values. The oldest one is dropped.
+/// Maximum number of cached revisions; the oldest is evicted. Each takes as much disk space as its keys and values.
 const CACHED_REVISIONS_MAX: usize = 2;
-/// Keys whose changes are kept. The oldest one is dropped.
+/// Maximum number of keys whose changes are cached; the oldest is evicted.
 const CACHED_KEYS_MAX: usize = 16;
-/// Bytes after which a response ends, and says that there are more keys.
+/// Size at which a response is truncated and marked as having more keys.
 const RESPONSE_BYTES: usize = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +91,7 @@ pub(crate) struct Change {
 
 impl Backup {
     /// # Errors
-    /// [`BackupError`] if the place has no backup of this cluster.
+    /// [`BackupError`] if the location contains no backup of this cluster.
     pub(crate) async fn open(
         location: String,
         encryption: Encryption,
@@ -111,7 +111,7 @@ impl Backup {
         })
     }
 
-    /// Answers as the cluster did before its compaction, but without a header.
+    /// Serves a range request as the cluster would have before its compaction, but without a header.
     ///
     /// # Errors
     /// [`BackupError`].
@@ -136,11 +136,11 @@ impl Backup {
         Ok(self.find_or_read(&self.revisions, is_wanted, read).await?.range(request)?)
     }
 
-    /// The changes of a key up to a revision. If the backup does not have this revision, they end at the one before the
-    /// gap.
+    /// Returns a key's changes up to a revision. If that revision is in a gap of the backup, the changes end just
+    /// before the gap.
     ///
     /// # Errors
-    /// [`BackupError::NoRevision`] if the backup begins later; those of reading.
+    /// [`BackupError::NoRevision`] if the backup starts later, or an error from reading the backup.
     pub(crate) async fn changes(
         &self,
         key: &Bytes,
@@ -175,7 +175,7 @@ impl Backup {
         .await
     }
 
-    /// Reads from the timeline of the cluster, on a thread of its own.
+    /// Runs `read` on the cluster's timeline, on a dedicated thread.
     ///
     /// # Errors
     /// [`BackupError`].
@@ -220,7 +220,7 @@ impl RevisionTable {
         revision: i64,
     ) -> Result<Self, Error> {
         let view = View::at(backup, timeline, revision, KeyRange::all(), &temp_dir()).await?;
-        // The view can sort the keys too, but its index alone is as large as the memory that the console may use.
+        // The view could sort the keys too, but its index alone would use up the console's memory budget.
         let mut sorter = Sorter::new()?;
         view.history(&mut |change| {
             let key = change.event.kv.as_ref().map(|kv| kv.key.to_vec()).unwrap_or_default();
@@ -298,7 +298,7 @@ fn decoded<M: Message + Default>(table: &Table, row: u64) -> io::Result<M> {
     M::decode(&*table.row(row)?).map_err(io::Error::other)
 }
 
-/// The last results of one kind.
+/// A cache of the most recent results of one kind.
 struct Cache<T> {
     results: Arc<Mutex<VecDeque<Arc<T>>>>,
     capacity: usize,

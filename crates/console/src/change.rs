@@ -1,7 +1,7 @@
-//! Changes of keys, only with `--write`.
+//! Key modifications, available only with `--write`.
 //!
-//! Each change is a transaction that has an effect only if the key has not changed since the page showed it. A value that is
-//! too large for a transaction is compared first, and then put.
+//! Each change is a transaction that succeeds only if the key is unchanged since the page displayed it. A value that is
+//! too large for a transaction is compared first and then put in a separate request.
 
 use bytes::Bytes;
 use etched_backup::locks::may_be_lock;
@@ -22,7 +22,7 @@ use pb::request_op::Request;
 #[derive(Debug, Deserialize)]
 pub(crate) struct Change {
     key: Key,
-    /// The revision of the key's last change that the page has shown; 0 if the key does not exist.
+    /// The key's mod revision as displayed by the page, or 0 if the key does not exist.
     seen: i64,
     to: Target,
     /// Whether the preview hides the data of a Secret.
@@ -80,10 +80,10 @@ async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreErr
     })
 }
 
-/// What a change would do to the value that its transaction expects.
+/// Previews the effect of a change on the value that its transaction expects.
 ///
 /// # Errors
-/// [`StoreError::Conflict`] or [`StoreError::Exists`] if the key has another value.
+/// [`StoreError::Conflict`] or [`StoreError::Exists`] if the key has a different value.
 pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Preview, StoreError> {
     let new = value(store, change).await?;
     let old = store.get(&change.key.0, 0).await?;
@@ -92,7 +92,7 @@ pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Preview, S
     }
     let old = old.map(|kv| kv.value);
     let typed = if let Target::Text(text) = &change.to { Some(text) } else { None };
-    // A user who types can change the managed fields too.
+    // A manual edit can also change the managed fields.
     let extent = Extent {
         whole: true,
         managed: typed.is_some(),
@@ -107,7 +107,7 @@ pub(crate) async fn preview(store: &Store, change: &Change) -> Result<Preview, S
 }
 
 /// # Errors
-/// [`StoreError::Conflict`] if somebody else was faster.
+/// [`StoreError::Conflict`] if another client changed the key first.
 pub(crate) async fn change(store: &Store, change: &Change) -> Result<ChangeResponse, StoreError> {
     require_leader(store).await?;
     let key = &change.key.0;
@@ -146,7 +146,8 @@ pub(crate) async fn change(store: &Store, change: &Change) -> Result<ChangeRespo
     Ok(ChangeResponse { revision: header.map_or(0, |header| header.revision) })
 }
 
-/// True while the last change of the key has the revision `seen`. With 0, true while the key is missing.
+/// Builds a comparison that holds while the key's mod revision is `seen`. With 0, it holds while the key does not
+/// exist.
 pub(crate) fn compare_mod_revision(key: &Bytes, seen: i64) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Equal.into(),
@@ -157,10 +158,10 @@ pub(crate) fn compare_mod_revision(key: &Bytes, seen: i64) -> pb::Compare {
     }
 }
 
-/// Puts a value that leaves no space for a comparison in the same request.
+/// Puts a value that is too large to share a request with a comparison.
 ///
 /// # Errors
-/// [`StoreError::Conflict`] if the last change of the key is not that of `seen`.
+/// [`StoreError::Conflict`] if the key's mod revision is not `seen`.
 pub(crate) async fn put_without_txn(
     store: &Store,
     mut put: pb::PutRequest,
@@ -171,7 +172,7 @@ pub(crate) async fn put_without_txn(
     if now.mod_revision != seen {
         return Err(StoreError::Conflict);
     }
-    // The field needs two bytes of the request.
+    // Setting this field adds two bytes to the request.
     put.ignore_lease = now.lease != 0;
     let write = store.write(|channel| {
         let put = put.clone();

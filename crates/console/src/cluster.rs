@@ -15,7 +15,7 @@ use crate::error::StoreError;
 use crate::metrics::Metrics;
 use crate::store::Store;
 
-/// Time for the response of a member. One that hangs accepts connections, and never answers.
+/// Timeout for a member's response. A hung member accepts connections but never responds.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Serialize)]
@@ -41,9 +41,9 @@ struct Member {
     status: Option<Status>,
     /// Why there is no status.
     error: Option<String>,
-    /// Whether the member responds, but refuses this user its status.
+    /// Whether the member responds but denies this user access to its status.
     is_denied: bool,
-    /// None if it does not serve them at its client URL.
+    /// `None` if the member does not serve metrics at its client URL.
     metrics: Option<Metrics>,
 }
 
@@ -115,7 +115,8 @@ pub(crate) async fn members(store: &Arc<Store>) -> Members {
     }
 }
 
-/// Lists the members, or gives up soon. The search for an endpoint that answers goes on, for the next call.
+/// Lists the members with a short timeout. The search for a responsive endpoint continues in the background for the
+/// next call.
 async fn list_with_timeout(store: &Arc<Store>) -> Result<pb::MemberListResponse, StoreError> {
     let mut has_permit = false;
     let listing = async {
@@ -152,10 +153,10 @@ async fn status(store: &Store) -> Result<pb::StatusResponse, StoreError> {
     store.read(ask).await
 }
 
-/// Fails at once if the member has no leader. A request that needs one would wait for a long time.
+/// Fails immediately if the member has no leader, since a request that needs one would block for a long time.
 ///
 /// # Errors
-/// [`StoreError::NoLeader`], or the member does not answer.
+/// [`StoreError::NoLeader`], or an error if the member does not respond.
 pub(crate) async fn require_leader(store: &Store) -> Result<(), StoreError> {
     match status(store).await {
         Ok(status) if status.leader == 0 => Err(StoreError::NoLeader),

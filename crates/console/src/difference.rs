@@ -1,4 +1,4 @@
-//! The lines in which two texts differ, and two values.
+//! Line diffs of texts and values.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use similar::{ChangeTag, TextDiff};
 
 use crate::view::{Extent, Format, is_secret, view};
 
-/// Equal lines that are shown around a difference.
+/// Number of unchanged lines shown around a difference.
 const CONTEXT_LINES: usize = 3;
-/// A difference with more lines is cut.
+/// Maximum number of lines in a diff. Longer diffs are truncated.
 const LINES_MAX: usize = 5_000;
-/// Bytes of a line above which its equal parts are left out, and bytes that stay of such a part.
+/// The line length in bytes above which unchanged parts are elided, and the bytes of context that remain.
 const LONG_LINE_BYTES: usize = 1_000;
 const CONTEXT_BYTES: usize = 40;
-/// After this time the rest of the texts is taken as different. Texts of 1 MiB can need more.
+/// After this timeout, the remaining text is treated as different. Texts of 1 MiB can take longer.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Serialize, PartialEq, Eq)]
@@ -28,9 +28,9 @@ pub(crate) struct Line {
 pub(crate) struct Difference {
     pub(crate) lines: Vec<Line>,
     pub(crate) is_cut: bool,
-    /// Whether the end of the last line was added or removed, which the lines do not show.
+    /// Whether a trailing newline was added or removed, which the lines do not show.
     pub(crate) has_other_end: bool,
-    /// Whether the data of a Secret is hidden, and with it some differences.
+    /// Whether a Secret's data is masked, which may hide some differences.
     pub(crate) is_masked: bool,
 }
 
@@ -62,8 +62,8 @@ pub(crate) fn difference(old: &str, new: &str) -> Difference {
     Difference { lines, is_cut: false, has_other_end, is_masked: false }
 }
 
-/// Compares all of two values in their most readable format. If that hides the difference, as JSON hides white space, a
-/// more exact one is used. None is a missing key.
+/// Diffs two complete values in their most readable format. If that format hides the difference, as JSON does for
+/// whitespace, a more exact one is used. `None` is a missing key.
 pub(crate) fn difference_of_values(
     old: Option<&[u8]>,
     new: Option<&[u8]>,
@@ -75,7 +75,7 @@ pub(crate) fn difference_of_values(
     let is_masked =
         masked && [old, new].into_iter().flatten().any(|value| is_secret(value, has_secret_key));
     if is_masked {
-        // A value that is no Secret any more may still have its data.
+        // A value that is no longer a Secret may still contain the Secret's data.
         let extent = Extent { whole: true, managed, masked, has_secret_key };
         let shown = |value: Option<&[u8]>| match value {
             Some(value) if is_secret(value, has_secret_key) => {
@@ -108,7 +108,7 @@ pub(crate) fn difference_of_values(
     Difference::default()
 }
 
-/// Leaves out what is equal in long lines, so that a person finds the difference.
+/// Elides the unchanged parts of long lines, so that the difference is easy to find.
 fn shorten(lines: &mut [Line]) {
     for line in
         lines.iter_mut().filter(|line| line.mark == ' ' && line.text.len() > LONG_LINE_BYTES)
@@ -130,7 +130,7 @@ fn shorten(lines: &mut [Line]) {
     }
 }
 
-/// Puts an ellipsis in the place of most of the first `start` and the last `end` bytes.
+/// Replaces most of the first `start` and the last `end` bytes with an ellipsis.
 fn elide(text: &mut String, start: usize, end: usize) {
     if end > CONTEXT_BYTES {
         let kept = text.ceil_char_boundary(text.len().saturating_sub(end) + CONTEXT_BYTES);

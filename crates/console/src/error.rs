@@ -1,4 +1,4 @@
-//! Why the page gets no response, as a sentence that says what to do.
+//! Errors shown by the page, worded as sentences that say what to do.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::backup::BackupError;
 
-/// Errors of etcd by their text, with the words of the console.
+/// etcd's error messages, each with the console's wording.
 const REFUSALS: [(&str, &str); 4] = [
     ("mvcc: required revision is a future revision", "the cluster has not reached this revision"),
     (
@@ -71,7 +71,7 @@ impl StoreError {
         Self::Refused(format!("the cluster refuses this: {text}"))
     }
 
-    /// With a capital letter and a full stop.
+    /// Returns the message capitalised and with a full stop.
     pub(crate) fn to_sentence(&self) -> String {
         let mut text = self.to_string();
         if let Some(first) = text.get_mut(..1) {

@@ -22,11 +22,11 @@ use crate::keys::Key;
 use crate::store::Store;
 use crate::view::{Change, last_change};
 
-/// Revisions in one response.
+/// Maximum number of revisions per response.
 const REVISIONS_MAX: usize = 20;
 /// The number of revisions that one search probes for an earlier generation of a key.
 const PROBES: i64 = 1_000;
-/// Revisions in one request. etcd accepts 128 operations in a transaction.
+/// Number of revisions probed per request. etcd accepts 128 operations in a transaction.
 const PROBES_PER_TXN: usize = 100;
 /// The revision of a new store, which has no keys.
 const EMPTY_REVISION: i64 = 1;
@@ -43,7 +43,7 @@ pub(crate) struct Query {
 /// Where a page of the history begins.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Cursor {
-    /// The newest revision that is wanted; 0 is the present.
+    /// The newest revision to return; 0 means the current revision.
     revision: i64,
     in_backup: bool,
 }
@@ -53,12 +53,12 @@ struct Cursor {
 enum Entry {
     Put {
         revision: i64,
-        /// A revision at which this value can be read: its own may be compacted.
+        /// A revision at which this value can be read. The revision that wrote it may be compacted.
         readable_at: i64,
         version: i64,
         bytes: usize,
         change: Option<Change>,
-        /// When the backup saw it.
+        /// When the backup saw the change.
         time: Option<Millis>,
     },
     Deletion {
@@ -95,7 +95,7 @@ impl Entry {
 /// # Errors
 /// [`StoreError`].
 pub(crate) async fn history(store: &Store, query: &Query) -> Result<KeyHistoryPage, StoreError> {
-    // With this request, the cluster also checks the rights of the user.
+    // This request also makes the cluster check the user's permissions.
     let now = store.range_from_cluster(probe(&query.key.0, 0)).await?.header;
     let at = match query.from.revision {
         ..=0 => now.map_or(0, |header| header.revision),
@@ -194,8 +194,8 @@ async fn read_from_backup(
     Ok(history)
 }
 
-/// The revision after `oldest` that deleted a key which is missing at `from`, if one is found. Also says whether the
-/// search has left out revisions after it.
+/// Searches for the revision after `oldest` that deleted a key which is missing at `from`. Also returns whether the
+/// search skipped any later revisions.
 async fn last_deletion(
     store: &Store,
     key: &Bytes,
@@ -227,7 +227,8 @@ async fn last_deletion(
     Ok((None, probed < from - oldest))
 }
 
-/// Revisions from before `from` down to `oldest`: all of them if they are few, else the nearest and evenly spaced ones.
+/// Returns the revisions to probe, from just before `from` down to `oldest`. For a long range, only the nearest ones
+/// and evenly spaced samples are included.
 fn probes(oldest: i64, from: i64) -> Vec<i64> {
     let near = (0..i64::BITS - 1).map_while(|power| from.checked_sub(1 << power));
     let far = (0..PROBES).map(|part| oldest + (from - oldest).max(PROBES) * part / PROBES);
@@ -243,7 +244,7 @@ fn probe(key: &Bytes, revision: i64) -> pb::RangeRequest {
     pb::RangeRequest { key, revision, serializable: true, count_only: true, ..Default::default() }
 }
 
-/// Whether the key existed at each of these revisions, by one request.
+/// Checks in a single request whether the key existed at each of these revisions.
 async fn exists(store: &Store, key: &Bytes, at: &[i64]) -> Result<Vec<bool>, StoreError> {
     let operations = at.iter().map(|revision| pb::RequestOp {
         request: Some(pb::request_op::Request::RequestRange(probe(key, *revision))),

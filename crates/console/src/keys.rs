@@ -17,20 +17,22 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use crate::error::StoreError;
 use crate::store::Store;
 
-/// Children in one response.
+/// Maximum number of children per response.
 const CHILDREN_MAX: usize = 1_000;
 const SHORT_CHILDREN_MAX: usize = 128;
-/// Keys in one read. The number falls where directories have many keys, because most keys of such a read are not used.
+/// Bounds on the keys per read. The limit shrinks where directories are large, because most keys of such a read are
+/// discarded.
 const READ_KEYS_MAX: i64 = 1_000;
 const READ_KEYS_FIRST: i64 = 64;
 const READ_KEYS_MIN: i64 = 8;
-/// Reads for one response.
+/// Maximum number of reads per response.
 const READS_MAX: usize = 200;
-/// A response with several children ends after this time. For each read, etcd counts all keys up to the end of the level.
+/// Time limit for a response that already has several children. On each read, etcd counts all keys up to the end of the
+/// level.
 const PAGE_TIME: Duration = Duration::from_millis(150);
-/// Directories that are opened for one response because each is alone on its level.
+/// Maximum number of directories that one response expands because each is the only child on its level.
 const OPENED_MAX: usize = 16;
-/// Prefixes that are counted for one response.
+/// Maximum number of prefixes counted per response.
 const COUNTS_MAX: usize = 100;
 
 /// Bytes of a key, in base64 for the page.
@@ -59,9 +61,9 @@ pub(crate) struct Level {
     /// 0 is the newest revision.
     #[serde(default)]
     revision: i64,
-    /// The place where an earlier page has ended.
+    /// The key at which the previous page ended.
     from: Option<Key>,
-    /// Whether only as many children are wanted as a screen shows.
+    /// Whether to return only enough children to fill a screen.
     #[serde(default)]
     is_short: bool,
 }
@@ -104,14 +106,14 @@ pub(crate) struct Child {
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Page {
-    /// Directories that are alone on their level, each in the one before. The children are those of the last one.
+    /// The chain of nested directories that were expanded as only children. `children` belongs to the last one.
     pub(crate) opened: Vec<Key>,
     pub(crate) children: Vec<Child>,
     /// Where the next page begins, if there is one.
     pub(crate) next: Option<Key>,
 }
 
-/// The end of the range of all keys with a prefix. For etcd, a range to `\0` has no end.
+/// Returns the range end for all keys with a prefix. In etcd, a range end of `\0` is unbounded.
 pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(byte) = end.pop() {
@@ -144,7 +146,8 @@ pub(crate) async fn children(store: &Store, level: &Level) -> Result<Page, Store
         let first = level.read(store, from.clone(), READ_KEYS_MAX).await?;
         return page(store, level, first).await;
     }
-    // All keys of this read are in a directory that is alone. So it is the first read of that directory too.
+    // If a directory is the only child, it contains all keys of this read. The read then also serves as that
+    // directory's first read.
     let first = level.read(store, prefix_start(&level.prefix.0), READ_KEYS_FIRST).await?;
     let mut level = level.clone();
     let mut opened = Vec::new();
@@ -209,7 +212,7 @@ async fn page(
 }
 
 impl Child {
-    /// The first key that can be behind this one or behind all keys of this directory.
+    /// Returns the first possible key after this key, or after all keys of this directory.
     fn end(&self) -> Option<Bytes> {
         let Key(key) = &self.key;
         if self.is_folder {
@@ -226,12 +229,12 @@ pub(crate) struct Watched {
     key: Key,
 }
 
-/// What the page needs to notice a change.
+/// The revisions that the page polls to detect a change.
 #[derive(Debug, Serialize)]
 pub(crate) struct Revisions {
-    /// Of the store.
+    /// The store's current revision.
     revision: i64,
-    /// Of the last change of the key; 0 if it is missing.
+    /// The key's mod revision, or 0 if it does not exist.
     mod_revision: i64,
 }
 

@@ -24,31 +24,31 @@ use crate::store::Store;
 
 use pb::range_request::{SortOrder, SortTarget};
 
-/// Leases that are looked at for one response, and the time for it.
+/// Maximum number of leases queried per response, and the time budget for querying them.
 const QUERIED_MAX: usize = 500;
 const TIME_BUDGET: Duration = Duration::from_secs(2);
-/// Leases in one response, those that end first.
+/// Maximum number of leases per response. Those that expire first are shown.
 const SHOWN_MAX: usize = 50;
-/// Keys of a lease in one response.
+/// Maximum number of a lease's keys per response.
 const KEYS_MAX: usize = 500;
-/// Bytes of a response with the keys of a lease, or with a queue.
+/// Maximum size of a response that contains a lease's keys or a lock queue.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
-/// Locks in one response, and clients of each.
+/// Maximum number of locks per response, and of clients per lock.
 const LOCKS_MAX: usize = 50;
 const QUEUE_MAX: i64 = 50;
 /// A prefix with more keys is not sorted, because the server would read all of them.
 const SORTED_MAX: i64 = 10_000;
-/// Bytes that are shown of a candidate's value.
+/// Maximum number of bytes shown of a candidate's value.
 const VALUE_BYTES_MAX: usize = 200;
-/// The clients for Python put this before the name of a lock.
+/// The prefix that Python clients add to a lock's name.
 const PYTHON_PREFIX: &[u8] = b"/locks/";
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Leases {
     count: usize,
-    /// How many of them were asked for their time.
+    /// Number of leases whose TTL was queried.
     asked: usize,
-    /// Those that end first.
+    /// The leases that expire first.
     soonest: Vec<Lease>,
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn leases(store: &Store) -> Result<Leases, StoreError> {
     Ok(leases)
 }
 
-/// A lease by its id, as etcdctl writes it.
+/// Identifies a lease by its ID, in etcdctl's format.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Named {
     id: String,
@@ -124,9 +124,9 @@ impl Named {
 pub(crate) struct LeaseKeys {
     #[serde(flatten)]
     lease: Lease,
-    /// None if they are too many to be read.
+    /// The number of keys, or `None` if there are too many to read.
     count: Option<usize>,
-    /// The first ones.
+    /// The first keys of the lease.
     keys: Vec<Key>,
 }
 
@@ -158,14 +158,14 @@ pub(crate) async fn revoke(store: &Store, named: &Named) -> Result<(), StoreErro
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Wanted {
-    /// The name of one lock. Without it, locks are searched.
+    /// The name of a single lock. If absent, all locks are searched for.
     name: Option<Key>,
 }
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Locks {
     locks: Vec<Lock>,
-    /// Whether there may be more.
+    /// Whether there may be more locks.
     is_cut: bool,
 }
 
@@ -173,7 +173,7 @@ pub(crate) struct Locks {
 struct Lock {
     name: Key,
     count: i64,
-    /// The holder, and the first of those that wait.
+    /// The holder, followed by the first waiters.
     queue: Vec<Waiter>,
 }
 
@@ -205,7 +205,7 @@ pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreE
         }
         for found in [single_key_lock(store, name.clone()).await, queued_lock(store, name).await] {
             match found {
-                // A user may have the permission for only one kind.
+                // A user may have permission to read only one kind of lock.
                 Err(StoreError::Denied) => denied += 1,
                 found => locks.extend(found?),
             }
@@ -231,7 +231,7 @@ async fn lock_names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError
         let name =
             |key: &Bytes| lock_name(key, *id).or_else(|| has_lock_word(key).then(|| key.clone()));
         let found = keys.iter().filter_map(name).take(LOCKS_MAX + 1);
-        // A copy, so that the name does not keep the whole response.
+        // Copy the name so that it does not keep the whole response in memory.
         names.extend(found.map(|name| Bytes::copy_from_slice(&name)));
         asked += 1;
     }
@@ -253,7 +253,7 @@ async fn single_key_lock(store: &Store, key: Bytes) -> Result<Option<Lock>, Stor
     Ok(Some(Lock { name: Key(key), count: 1, queue: vec![holder] }))
 }
 
-/// None if no client has or wants this lock.
+/// Returns `None` if no client holds or waits for this lock.
 async fn queued_lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreError> {
     let key: Bytes = [&name[..], b"/"].concat().into();
     let range_end = prefix_end(&key);
@@ -272,7 +272,7 @@ async fn queued_lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreEr
     }
     let mut queue = Vec::new();
     for kv in &response.kvs {
-        // Any other key below the name blocks the lock too, but its value is no proclamation.
+        // Any other key under the prefix also blocks the lock, but its value is not a proclamation.
         let shown = if is_of_client(kv) { kv.value.len().min(VALUE_BYTES_MAX) } else { 0 };
         let lease = if kv.lease == 0 { None } else { time_to_live(store, kv.lease, false).await? };
         queue.push(Waiter {

@@ -62,7 +62,7 @@ use store::Store;
 pub struct Settings {
     /// The cluster.
     pub access: etched_client::ClientConfig,
-    /// The place of a backup of the cluster, for revisions that are compacted.
+    /// The location of the cluster's backup, used for compacted revisions.
     pub backup: Option<String>,
     /// The keys of that backup, if it is encrypted.
     pub encryption: etched_backup::Encryption,
@@ -75,13 +75,13 @@ pub struct Settings {
 /// The reason why the console has ended.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsoleError {
-    /// Certificates.
+    /// The TLS files are invalid.
     #[error(transparent)]
     Tls(#[from] etched_tls::Error),
-    /// The cluster does not answer, or refuses the user.
+    /// The cluster does not respond, or rejects the user.
     #[error("{0}")]
     Cluster(String),
-    /// The place has no backup of the cluster.
+    /// The location contains no backup of the cluster.
     #[error("{0}")]
     Backup(String),
     /// The port cannot be bound.
@@ -92,8 +92,7 @@ pub enum ConsoleError {
     Begin(io::Error),
 }
 
-/// Serves the page until the process ends. Calls `announce` with each address at which it can be opened; an address works
-/// once.
+/// Serves the page until the process exits. Calls `announce` with each single-use URL that opens the page.
 ///
 /// # Errors
 /// [`ConsoleError`].

@@ -1,4 +1,4 @@
-//! Changes of a prefix as they arrive: one line of JSON for each response of the watch.
+//! Streams the changes under a prefix, as one line of JSON per watch response.
 
 use std::convert::Infallible;
 
@@ -22,7 +22,7 @@ use pb::watch_request::RequestUnion;
 #[derive(Debug, Deserialize)]
 pub(crate) struct Watched {
     prefix: Key,
-    /// The first revision of the events; 0 is the next one.
+    /// The revision to start from; 0 means the next revision.
     #[serde(default)]
     revision: i64,
 }
@@ -32,7 +32,7 @@ struct Changes {
     events: Vec<Event>,
     /// The revision up to which all events were sent.
     revision: i64,
-    /// Why no more events come.
+    /// The reason why the stream ended.
     end: Option<String>,
 }
 
@@ -62,10 +62,10 @@ pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, Stor
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let (channel, responses) = store
         .read(|_| {
-            // Keeps the stream of requests open: a server may end the watch of a client that has closed it.
+            // Keep the request stream open, because a server may cancel the watch when the client closes it.
             let requests = tokio_stream::once(request.clone()).chain(tokio_stream::pending());
             let mut requests = tonic::Request::new(requests);
-            // With this, a member that has no leader ends the watch. Otherwise it would send nothing.
+            // Make a member without a leader cancel the watch instead of going silent.
             requests.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
             async move {
                 // A page that stops reading would block all other requests of a shared connection.
@@ -96,7 +96,7 @@ fn line(response: Result<pb::WatchResponse, Status>, is_new: bool) -> Bytes {
                     .to_sentence(),
                 compacted => format!("The events before revision {compacted} were compacted."),
             });
-            // The header is ahead of the events while the server sends old ones.
+            // The header's revision is ahead of the events while the server replays history.
             let last = response.events.last().and_then(|event| event.kv.as_ref());
             let revision = match last {
                 // The next fragment can have more events of this revision.

@@ -1,6 +1,6 @@
-//! What `/api/members` reports from the metrics of a member.
+//! The member metrics that `/api/members` reports.
 //!
-//! etcd has no metrics of single clients, repairs or certificates. They stay empty then.
+//! etcd has no metrics for individual clients, repairs or certificates, so those fields stay empty for etcd.
 
 use std::collections::BTreeMap;
 
@@ -11,20 +11,21 @@ use serde::Serialize;
 pub(crate) struct Metrics {
     is_etched: bool,
     has_leader: Option<bool>,
-    /// The ids of the members that it is connected to.
+    /// The IDs of the connected peers.
     peers: Vec<String>,
     is_repairing: bool,
     /// The number of repairs of each kind.
     repairs: BTreeMap<String, f64>,
-    /// Upper limits in seconds, and the number of syncs of the log up to each. The last one has all syncs.
+    /// The cumulative WAL fsync histogram, as upper bounds in seconds with their counts. The last bucket counts all
+    /// fsyncs.
     syncs: Vec<(String, f64)>,
     /// The number of calls of each method.
     calls: BTreeMap<String, f64>,
     slow_watchers: f64,
-    /// By their address.
+    /// Keyed by client address.
     clients: BTreeMap<String, Client>,
     certificates: Vec<Certificate>,
-    /// The ports whose changed TLS files cannot work.
+    /// The ports whose changed TLS files failed to reload.
     failed_reloads: Vec<String>,
 }
 
@@ -49,7 +50,7 @@ struct Client {
 }
 
 impl Metrics {
-    /// All that is known of a member under repair, whose client port is closed.
+    /// Returns the only metrics known for a member under repair, whose client port is closed.
     pub(crate) fn under_repair() -> Self {
         Self { is_etched: true, is_repairing: true, ..Self::default() }
     }

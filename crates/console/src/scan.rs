@@ -1,5 +1,5 @@
-//! Reads all keys with a prefix, one page for each request of the browser. So the user can stop, and the console keeps
-//! nothing between two pages.
+//! Reads all keys with a prefix, one page per browser request. This lets the user stop at any time, and the console
+//! keeps no state between pages.
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
@@ -15,7 +15,7 @@ const PAGE_BYTES: usize = 2 << 20;
 /// A larger page is not decoded, but read again with fewer keys.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 const FIRST_KEYS: i64 = 32;
-/// Keys in a page with values, as in a list of the API server of Kubernetes, and in one without.
+/// Maximum keys per page with values (matching the Kubernetes API server's lists), and without values.
 const VALUES_MAX: i64 = 500;
 const NAMES_MAX: i64 = 10_000;
 
@@ -44,7 +44,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Makes the page end after `count` keys.
+    /// Truncates the page to `count` keys.
     pub(crate) fn truncate(&mut self, count: usize) {
         if let Some(first) = self.kvs.get(count) {
             self.next = Some(Cursor { key: Key(first.key.clone()), limit: count as i64 });

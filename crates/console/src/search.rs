@@ -1,7 +1,7 @@
-//! Finds a text in the names and values of keys. The cluster cannot search, so the console reads the keys page by page.
+//! Searches keys and values for a string. The cluster cannot search, so the console reads the keys page by page.
 //!
-//! The case of ASCII letters does not matter. The texts in an object of Kubernetes are found in its stored bytes. A text
-//! with `\xNN` is found as it is written, and also with these bytes.
+//! The search ignores ASCII case. Kubernetes objects are searched in their stored bytes. A string that contains `\xNN`
+//! matches both literally and with the escapes decoded.
 
 use bytes::Bytes;
 use memchr::memmem::Finder;
@@ -14,7 +14,7 @@ use crate::secret;
 use crate::store::Store;
 use crate::view::{gunzip, is_secret};
 
-/// Matches in one response.
+/// Maximum number of matches per response.
 const MATCHES_MAX: usize = 100;
 /// Bytes of a value that are shown before and after a match.
 const CONTEXT_BYTES: usize = 40;
@@ -30,7 +30,7 @@ pub(crate) struct Search {
 #[derive(Debug, Serialize)]
 pub(crate) struct SearchResponse {
     matches: Vec<Match>,
-    /// The keys that were searched for this response, and those after them.
+    /// The number of keys searched for this response, and the number remaining.
     searched: usize,
     left: i64,
     next: Option<Cursor>,
@@ -39,7 +39,7 @@ pub(crate) struct SearchResponse {
 #[derive(Debug, Serialize)]
 struct Match {
     key: Key,
-    /// The value around the text, if it has the text. Empty for a Secret.
+    /// The part of the value around the match, if the value matches. Empty for a Secret.
     excerpt: Option<String>,
 }
 
@@ -71,7 +71,7 @@ pub(crate) async fn search(store: &Store, search: &Search) -> Result<SearchRespo
     Ok(SearchResponse { matches, searched, left: page.left, next: page.next })
 }
 
-/// The text with a byte in place of each `\xNN`.
+/// Decodes each `\xNN` escape in `text` to a byte.
 fn unescaped(mut text: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     while let Some((&first, rest)) = text.split_first() {

@@ -1,15 +1,15 @@
-//! Recognises a Secret of Kubernetes, also one that cannot be decoded, and hides its data.
+//! Recognises Kubernetes Secrets, even those that cannot be decoded, and masks their data.
 
 use memchr::memmem::{find, find_iter};
 
 use crate::tree::Tree;
 
-/// Stands for the data of a Secret.
+/// The placeholder for a Secret's data.
 pub(crate) const MASK: &str = "••••••";
-/// All other fields are hidden, because damage may have changed the name of `data`.
+/// All other fields are masked, because corruption may have changed the name of `data`.
 const UNMASKED_FIELDS: [&str; 5] = ["apiVersion", "kind", "metadata", "type", "immutable"];
 
-/// Whether an API server would keep a Secret in this key. Its prefix is a setting.
+/// Whether an API server would store a Secret under this key. The server's key prefix is configurable.
 pub(crate) fn is_key(key: &[u8]) -> bool {
     key.starts_with(b"/registry/secrets/")
         || key.rsplit(|byte| *byte == b'/').nth(2) == Some(b"secrets")
@@ -20,7 +20,7 @@ pub(crate) fn is_object(tree: &Tree<'_>) -> bool {
     (text("apiVersion"), text("kind")) == (Some("v1"), Some("Secret"))
 }
 
-/// Whether a value is a Secret, also without its version, or a list with one.
+/// Whether a value is a Secret, even without an API version, or a list that contains one.
 pub(crate) fn contains_secret(tree: &Tree<'_>) -> bool {
     let has_data = tree.get("data").or(tree.get("stringData")).is_some();
     match (tree.get("kind").and_then(Tree::text), tree.get("items").unwrap_or(tree)) {

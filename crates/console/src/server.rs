@@ -1,4 +1,4 @@
-//! The HTTP server of the page: its files, and one route for each question that the page asks.
+//! The console's HTTP server, which serves the page's static files and one route per query.
 
 use std::sync::Arc;
 
@@ -18,9 +18,9 @@ use crate::{
     change, cluster, history, keys, leases, live, search, times, undelete, usage, users, value,
 };
 
-/// Bytes of a request. A server takes 1.5 MiB by default, and JSON needs more for the same text.
+/// Maximum request size. A server accepts 1.5 MiB by default, and the same text is larger in JSON.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
-/// Bytes of a request without a token.
+/// Maximum size of a request without a token.
 const SESSION_BYTES_MAX: usize = 1 << 10;
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -64,18 +64,18 @@ const FILES: [(&str, &str, &str); 25] = [
     script!("undelete.js"),
 ];
 
-/// What all requests share.
+/// State shared by all requests.
 #[derive(Clone)]
 pub(crate) struct AppState {
     pub(crate) access: Arc<SessionAuth>,
     pub(crate) store: Arc<Store>,
     pub(crate) may_write: bool,
-    /// Called after an address was used, with the secret of the next one.
+    /// Called after a URL has been used, with the secret for the next URL.
     pub(crate) announce: Arc<dyn Fn(&str) + Send + Sync>,
 }
 
 impl AppState {
-    /// What the page says about the console.
+    /// Returns the information that the page displays about the console.
     fn about(&self) -> Value {
         let endpoints = self.store.endpoint_names();
         let user = self.store.user_name();
@@ -259,7 +259,7 @@ mod tests {
 
     use sha2::{Digest as _, Sha256};
 
-    /// Otherwise the browser finds them one after the other.
+    /// Otherwise the browser would discover and load the scripts sequentially.
     #[test]
     fn the_page_names_all_scripts() {
         let [(_, _, html), ..] = super::FILES;

@@ -11,9 +11,9 @@ use std::ops::Range;
 
 use crate::table::{Table, TableWriter};
 
-/// Bytes in memory after which a run is written, with [`ENTRY_BYTES`] for each row.
+/// Buffered bytes at which a run is written, counting [`ENTRY_BYTES`] of overhead per row.
 const RUN_BYTES: usize = if cfg!(test) { 1_000 } else { 4 << 20 };
-/// Memory of a row besides its bytes.
+/// Memory overhead per row.
 const ENTRY_BYTES: usize = 120;
 
 pub(crate) struct Sorter {
@@ -48,7 +48,7 @@ impl Sorter {
         self.write_run()?;
         let written = self.written.finish()?;
         let mut table = TableWriter::new()?;
-        // The next row of each run. The lowest key comes first, and of equal keys the newest row.
+        // The next row of each run, ordered by lowest key and then by newest row.
         let mut heads = BinaryHeap::new();
         for run in self.runs.into_iter().filter(|run| !run.is_empty()) {
             heads.push((Reverse(written.key(run.start)?), run.start, run.end));

@@ -1,9 +1,9 @@
-//! The cluster that the page shows: one connection, with the rights of the user who has started the console.
+//! The connection to the cluster, with the permissions of the user who started the console.
 //!
-//! A lost connection is replaced by one to the next endpoint. Reads are then sent again. A write is sent once: nobody
-//! knows whether a lost write has reached the cluster.
+//! A lost connection fails over to the next endpoint, and reads are retried. A write is sent only once, because it is
+//! unknown whether a lost write reached the cluster.
 //!
-//! If there is a backup, it answers the reads of keys at compacted revisions.
+//! If a backup is configured, it serves reads at compacted revisions.
 
 use std::future::Future;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::backup::Backup;
 use crate::error::{StoreError, is_connection_lost};
 
-/// Time for a response. etcd needs seconds to count many millions of keys.
+/// The response timeout. etcd needs seconds to count many millions of keys.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a new login can help.
@@ -31,16 +31,16 @@ fn is_unauthenticated(status: &Status) -> bool {
 pub(crate) struct Store {
     client: Arc<Client>,
     pub(crate) observer: Observer,
-    /// The beginning of a command for this cluster.
+    /// The prefix of an etcdctl command for this cluster.
     pub(crate) etcdctl: String,
-    /// The common name of the client's certificate. A cluster can take it for the name of a user.
+    /// The common name of the client certificate, which a cluster may use as the user name.
     common_name: String,
     connection: Mutex<Connection>,
-    /// Woken when the member of the connection hangs. Reads then go to the next endpoint.
+    /// Notified when the connected member hangs. Reads then fail over to the next endpoint.
     member_hangs: Notify,
-    /// Without a quorum, the cluster allows no new login.
+    /// The login is cached because a cluster without a quorum allows no new one.
     login: std::sync::Mutex<Option<Channel>>,
-    /// Held while the members are listed, to see whether the member of the connection hangs.
+    /// Held while listing the members, to detect whether the connected member hangs.
     pub(crate) member_list_lock: Arc<Mutex<()>>,
     pub(crate) backup: Option<Backup>,
 }
@@ -48,7 +48,7 @@ pub(crate) struct Store {
 #[derive(Default)]
 struct Connection {
     channel: Option<Channel>,
-    /// Counts the connections, so that one loss of a connection is handled once.
+    /// Incremented for each connection, so that each lost connection is handled only once.
     generation: u64,
 }
 
@@ -76,7 +76,7 @@ impl Store {
         self.login.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the reads in progress give up their member.
+    /// Makes in-flight reads abandon their member.
     pub(crate) fn abort_reads(&self) {
         self.member_hangs.notify_waiters();
     }
@@ -95,10 +95,10 @@ impl Store {
         self.client.timeouts().command.unwrap_or(RESPONSE_TIMEOUT)
     }
 
-    /// The present connection, or a new one to the next endpoint that answers.
+    /// Returns the current connection, or connects to the next responsive endpoint.
     ///
     /// # Errors
-    /// [`StoreError`] of the last endpoint.
+    /// The [`StoreError`] of the last endpoint.
     pub(crate) async fn channel(&self) -> Result<(Channel, u64), StoreError> {
         let mut connection = self.connection.lock().await;
         if let Some(channel) = &connection.channel {
@@ -116,7 +116,7 @@ impl Store {
         Ok((channel, connection.generation))
     }
 
-    /// Another connection to the present endpoint, with a login of its own.
+    /// Opens another connection to the current endpoint, with a separate login.
     pub(crate) async fn separate_channel(&self) -> Result<Channel, StoreError> {
         Ok(self.client.open(self.client.current()?).await?)
     }
@@ -134,7 +134,7 @@ impl Store {
         }
     }
 
-    /// Sends a request that changes nothing, and sends it again if the connection was lost.
+    /// Sends a read-only request, and retries it if the connection was lost.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -165,10 +165,11 @@ impl Store {
         }
     }
 
-    /// Sends a request that may change something. Only a login is repeated: the cluster has then refused the request.
+    /// Sends a write request. It is retried only after a new login, because the cluster is then known to have rejected
+    /// it.
     ///
     /// # Errors
-    /// [`StoreError`]; after [`StoreError::OutcomeUnknown`] the request may have had its effect.
+    /// [`StoreError`]. After [`StoreError::OutcomeUnknown`], the request may have taken effect.
     pub(crate) async fn write<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, StoreError>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
@@ -238,7 +239,7 @@ impl Store {
         .await
     }
 
-    /// A key as of a revision; 0 is the newest. The response of one member is enough, as in `etcdctl get --consistency=s`.
+    /// Reads a key at a revision, where 0 is the newest. The read is serializable, as in `etcdctl get --consistency=s`.
     ///
     /// # Errors
     /// [`StoreError`].

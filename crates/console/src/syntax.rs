@@ -3,7 +3,7 @@
 use saphyr_parser::{Event, Parser};
 use serde::de::IgnoredAny;
 
-/// A longer text is not read as YAML.
+/// Maximum size of a text that is parsed as YAML.
 const YAML_BYTES_MAX: usize = 2 << 20;
 
 /// Checks that a text is a JSON object or list.
@@ -31,7 +31,7 @@ pub(crate) fn is_yaml(text: &str) -> bool {
     text.len() <= YAML_BYTES_MAX && text.contains([':', '-']) && check_yaml(text).is_ok()
 }
 
-/// A warning if `new` does not have the syntax that the old value or the name of the key has.
+/// Returns a warning if `new` lacks the syntax implied by the old value or the key's name.
 pub(crate) fn warning(key: &[u8], old: Option<&[u8]>, new: &str) -> Option<String> {
     let old = old.and_then(|old| std::str::from_utf8(old).ok());
     let is_json = key.ends_with(b".json")

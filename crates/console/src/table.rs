@@ -53,7 +53,7 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// The number of rows with a lower key. It is also the number of the first row from this key on.
+    /// Returns the number of rows with a lower key, which is also the index of the first row at or after `key`.
     pub(crate) fn rows_below(&self, key: &[u8]) -> io::Result<u64> {
         let mut low = 0;
         let mut high = self.rows;

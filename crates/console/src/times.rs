@@ -9,7 +9,7 @@ use crate::backup::Backup;
 use crate::error::StoreError;
 use crate::store::Store;
 
-/// Revisions in one request.
+/// Maximum number of revisions per request.
 const REVISIONS_MAX: usize = 100;
 
 #[derive(Debug, Deserialize)]
@@ -21,9 +21,9 @@ pub(crate) struct Time {
 pub(crate) struct RevisionAtTime {
     /// None if the backup begins later.
     revision: Option<i64>,
-    /// When the backup begins, if that is later, or when it ends, if that is earlier.
+    /// The backup's start or end time, if the requested time is outside that range.
     edge: Option<Millis>,
-    /// A time around the wanted one in which the backup did not run, or its clock was wrong.
+    /// A period around the requested time in which the backup was not running or its clock was wrong.
     unsure: Option<(Millis, Millis)>,
 }
 

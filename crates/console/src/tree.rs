@@ -1,7 +1,7 @@
-//! A structured value: what JSON says, or a decoded Kubernetes object. It is written as JSON or as YAML.
+//! A structured value, parsed from JSON or decoded from a Kubernetes object, and rendered as JSON or YAML.
 //!
-//! Numbers stay as they are written, and fields stay in their order: `serde_json::Value` would round large numbers and
-//! sort the fields.
+//! Numbers keep their original text and fields keep their order. `serde_json::Value` would round large numbers and sort
+//! the fields.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 
 /// Nested deeper than this, a value is shown as text. serde_json has the same limit.
 pub(crate) const DEPTH_MAX: usize = 127;
-/// Bytes after which the writing of a tree ends. Deep in a tree, the indents of short items need much more than the items.
+/// Output size at which rendering stops. In a deep tree, indentation can take far more space than the items.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -49,7 +49,7 @@ impl<'a> Deserialize<'a> for Fields<'a> {
     }
 }
 
-/// A text that is borrowed if it has no escapes.
+/// A string that is borrowed if it contains no escapes.
 #[derive(Deserialize)]
 struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
@@ -122,7 +122,8 @@ impl<'a> Tree<'a> {
         fields[index].1.remove(below)
     }
 
-    /// JSON with two spaces for each level. It can end after [`OUTPUT_BYTES_MAX`] bytes, and so can the YAML.
+    /// Renders JSON with two-space indentation. Like the YAML output, it may be truncated after [`OUTPUT_BYTES_MAX`]
+    /// bytes.
     pub(crate) fn to_json(&self) -> String {
         let mut out = String::new();
         self.write_json(&mut out, 0);
@@ -152,7 +153,7 @@ impl<'a> Tree<'a> {
         out
     }
 
-    /// Writes the value behind `name:` or `-`, with the end of the line. `at_start` is true if a list or map may begin in
+    /// Writes the value after `name:` or `-`, including the newline. `at_start` is true if a list or map may begin on
     /// this line.
     fn write_yaml(&self, out: &mut String, indent: usize, at_start: bool) {
         let space = if at_start { "" } else { " " };
@@ -231,7 +232,7 @@ fn quoted(text: &str) -> String {
     serde_json::to_string(text).expect("a text is always valid JSON")
 }
 
-/// Several lines become a block; other texts get quotes if they need them.
+/// Writes a multi-line string as a block scalar. Other strings are quoted if necessary.
 fn write_yaml_text(out: &mut String, text: &str, space: &str, indent: usize) {
     let can_be_block = text.trim_end_matches('\n').contains('\n')
         && !text.starts_with([' ', '\n', '\t'])
@@ -258,13 +259,13 @@ fn write_yaml_text(out: &mut String, text: &str, space: &str, indent: usize) {
     }
 }
 
-/// Characters that YAML does not allow as they are, or that would change the order of the others on the screen.
+/// Whether a character must be escaped in YAML, or would reorder the text on screen.
 fn is_special(char: char) -> bool {
     char.is_control()
         || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}' | '\u{fffe}'..='\u{ffff}')
 }
 
-/// Whether YAML reads the text without quotes as the same text.
+/// Whether the string can be written unquoted in YAML without changing its meaning.
 fn is_plain(text: &str) -> bool {
     const OTHER_MEANINGS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     let starts = |char: char| char.is_alphabetic() || matches!(char, '/' | '_');

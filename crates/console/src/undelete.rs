@@ -1,8 +1,8 @@
-//! Brings back the keys with a prefix that existed at a revision and are missing now, page by page.
+//! Restores keys with a prefix that existed at a revision and are now missing, page by page.
 //!
-//! The preview and the writes compare the same two revisions, so only what the user has seen is written. No key that
-//! exists is changed. A key gets its old lease. If that has ended, the key stays deleted: without a lease, the key of a lock
-//! would hold it forever.
+//! The preview and the writes compare the same two revisions, so only what the user has seen is written. Existing keys
+//! are never changed. A restored key gets its old lease. If that lease has expired, the key stays deleted, because a
+//! lock key without a lease would hold the lock forever.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,10 +21,10 @@ use crate::leases;
 use crate::scan::{Cursor, Scan, next_key};
 use crate::store::Store;
 
-/// Puts in one transaction, and their bytes. A larger value has a transaction of its own.
+/// Maximum number of puts and bytes per transaction. A larger value gets a separate transaction.
 const PUTS_MAX: usize = 100;
 const BYTES_MAX: usize = 1 << 20;
-/// Names of present keys in one read.
+/// Maximum number of existing key names per read.
 const NAMES_MAX: i64 = 2_000;
 
 #[derive(Debug, Deserialize)]
@@ -38,9 +38,9 @@ pub(crate) struct Undelete {
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Undeleted {
-    /// The keys that would come back, or that have come back.
+    /// The keys that would be restored, or that were restored.
     keys: Vec<Key>,
-    /// Keys that stay as they are, because they exist, or because their lease has ended or they were a lock.
+    /// The numbers of skipped keys: those that exist, and those that were locks or whose lease has expired.
     existing: usize,
     without_lease: usize,
     shown: i64,
@@ -83,7 +83,7 @@ pub(crate) async fn undelete(
         if let Entry::Vacant(unknown) = leases.entry(kv.lease) {
             unknown.insert(leases::exists(store, kv.lease).await?);
         }
-        // Its former holder would not know that it has a lock again.
+        // A restored lock's former holder would not know that it holds the lock again.
         let is_lock = may_be_lock(&kv);
         if leases[&kv.lease] && !is_lock { missing.push(kv) } else { done.without_lease += 1 }
     }
@@ -95,7 +95,7 @@ pub(crate) async fn undelete(
     Ok(done)
 }
 
-/// Those of these keys that exist at a revision.
+/// Returns the subset of these keys that exists at a revision.
 async fn existing_keys(
     store: &Store,
     kvs: &[KeyValue],

@@ -1,7 +1,7 @@
-//! Which prefixes use the database.
+//! Estimates database usage by prefix.
 //!
-//! The cluster counts the keys of a prefix, but it does not say how large they are. So a few values of each prefix are
-//! read, and their average stands for all: reading everything would load the cluster.
+//! The cluster can count the keys under a prefix but does not report their size. Reading everything would load the
+//! cluster, so the size is extrapolated from a few values per prefix.
 
 use etched_proto::etcdserverpb as pb;
 use serde::{Deserialize, Serialize};
@@ -10,11 +10,12 @@ use crate::error::StoreError;
 use crate::keys::{Child, Key, Level, children, prefix_end, prefix_start};
 use crate::store::Store;
 
-/// Prefixes of one level that are looked at.
+/// Maximum number of prefixes examined per level.
 const PREFIXES_MAX: usize = 100;
-/// Values that are read for each.
+/// Number of values sampled per prefix.
 const SAMPLES: i64 = 8;
-/// Directories with nearly all bytes, such as `/registry/`, that are replaced by their children.
+/// Maximum number of directories that are replaced by their children because they hold nearly all bytes, such as
+/// `/registry/`.
 const SPLITS_MAX: usize = 4;
 
 #[derive(Debug, Deserialize)]
@@ -24,7 +25,7 @@ pub(crate) struct Query {
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Usage {
-    /// The largest one first.
+    /// Sorted with the largest first.
     prefixes: Vec<Prefix>,
     /// Whether there are more prefixes than were looked at.
     is_cut: bool,
@@ -93,7 +94,7 @@ async fn measure(store: &Store, Child { key, is_folder }: Child) -> Result<Prefi
         serializable: true,
         ..Default::default()
     };
-    // The count is of all keys, also of those behind the limit.
+    // The count includes the keys beyond the limit.
     let response = store.range(request).await?;
     let size = |kv: &etched_proto::mvccpb::KeyValue| kv.key.len() + kv.value.len();
     let sampled = i64::try_from(response.kvs.iter().map(size).sum::<usize>()).unwrap_or(i64::MAX);

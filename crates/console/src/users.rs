@@ -1,4 +1,4 @@
-//! Users and roles of the cluster. etcd tells root about all of them, and other users about themselves.
+//! The cluster's users and roles. etcd shows all of them to root, and shows other users only their own.
 
 use etched_client::Channel;
 use etched_proto::authpb::permission::Type as Access;
@@ -10,13 +10,13 @@ use crate::error::StoreError;
 use crate::keys::Key;
 use crate::store::Store;
 
-/// Users, and roles, in one response.
+/// Maximum number of users, and of roles, per response.
 const NAMES_MAX: usize = 100;
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Users {
     is_enabled: bool,
-    /// Whether these are all users and roles, and not only those of the console.
+    /// Whether the lists are complete, rather than limited to the console's user.
     is_all: bool,
     users: Vec<User>,
     roles: Vec<Role>,
@@ -41,7 +41,7 @@ struct Permission {
     range_end: Key,
 }
 
-/// Sends a request to the service of users and roles.
+/// Sends a request to the Auth service.
 macro_rules! ask {
     ($store:expr, $method:ident, $request:expr) => {{
         let ask = |channel: Channel| {

@@ -9,18 +9,19 @@ use serde::{Deserialize, Serialize};
 use crate::tree::{OUTPUT_BYTES_MAX, Tree};
 use crate::{kubernetes, secret, syntax};
 
-/// Bytes of a value in hexadecimal. One more line of 16 bytes takes 78 characters.
+/// Maximum number of bytes shown in a hex dump. Each line of 16 bytes takes 78 characters.
 const HEX_BYTES_MAX: usize = 64 << 10;
-/// Characters that the page gets without asking for the whole value.
+/// Maximum size of the text returned unless the page requests the whole value.
 const TEXT_BYTES_MAX: usize = 256 << 10;
-/// Commas and brackets of a JSON value. With more of them it is shown as text: each item needs about 100 bytes of memory.
+/// Maximum number of commas and brackets in a JSON value. Larger values are shown as text, because each item needs
+/// about 100 bytes of memory.
 const JSON_ITEMS_MAX: usize = 110_000;
-/// How custom resources of Kubernetes begin, which are stored as JSON.
+/// The prefix of Kubernetes custom resources, which are stored as JSON.
 const RESOURCE: &[u8] = br#"{"apiVersion":"#;
 /// The apiserver writes this before values that it has encrypted.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 const GZIP: &[u8] = b"\x1f\x8b\x08";
-/// A value that is larger without its compression is shown as bytes.
+/// Maximum decompressed size. A larger value is shown as raw bytes.
 const UNZIPPED_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,13 +37,13 @@ pub(crate) enum Format {
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Extent {
-    /// All of it, however long it is.
+    /// Show the whole value, regardless of its length.
     pub(crate) whole: bool,
-    /// Also the fields of a Kubernetes object that say who owns which field. kubectl leaves them out too.
+    /// Include a Kubernetes object's managed fields, which kubectl also omits by default.
     pub(crate) managed: bool,
-    /// Not the data of a Secret of Kubernetes.
+    /// Mask the data of a Kubernetes Secret.
     pub(crate) masked: bool,
-    /// Whether the key is that of a Secret, whatever its value is.
+    /// Whether the key is named like a Secret's key, regardless of its value.
     #[serde(skip)]
     pub(crate) has_secret_key: bool,
 }
@@ -55,26 +56,26 @@ impl Extent {
 
 #[derive(Debug, Serialize)]
 pub(crate) struct View {
-    /// What the value is, in words.
+    /// A human-readable description of the value's type.
     pub(crate) content: &'static str,
     /// The formats in which it can be shown.
     pub(crate) formats: Vec<Format>,
     pub(crate) format: Format,
     pub(crate) text: String,
-    /// Whether there is more than `text`.
+    /// Whether `text` is truncated.
     pub(crate) is_cut: bool,
     /// Whether the object has fields that were left out.
     pub(crate) has_managed: bool,
     /// Whether `text` is exactly the value, so that it can be changed and stored.
     pub(crate) is_exact: bool,
-    /// The syntax of `text`, for its colours.
+    /// The syntax of `text`, for highlighting.
     pub(crate) syntax: Option<Format>,
     pub(crate) is_secret: bool,
     /// Whether the value is stored with gzip. Only hexadecimal shows the stored bytes.
     pub(crate) is_gzip: bool,
 }
 
-/// Who has changed a Kubernetes object last, and when, as the object says.
+/// Who last changed a Kubernetes object and when, according to the object.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Change {
     pub(crate) manager: String,
@@ -139,7 +140,7 @@ pub(crate) fn gunzip(value: &[u8]) -> Option<Vec<u8>> {
     (reader.limit() > 0 && !inner.is_empty()).then_some(inner)
 }
 
-/// Shows a value. `format` is used if the value has it.
+/// Renders a value, in `format` if the value supports it.
 pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> View {
     let inner = gunzip(stored);
     let mut value = inner.as_deref().unwrap_or(stored);
@@ -213,7 +214,7 @@ pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> Vie
     }
 }
 
-/// The newest entry among the managers of an object's fields.
+/// Returns the newest entry in an object's `managedFields`.
 pub(crate) fn last_change(value: &[u8]) -> Option<Change> {
     let Content::Tree { tree, .. } = Content::detect(value) else { return None };
     let Tree::List(managers) = tree.get("metadata")?.get("managedFields")? else { return None };

@@ -13,7 +13,7 @@ pub(super) enum Shape {
     Bytes,
     /// A message of the type with this number.
     Message(usize),
-    /// The same, but its fields are among those of the message around it.
+    /// Like `Message`, but its fields are inlined into the enclosing message.
     Inline(usize),
     Time,
     MicroTime,
@@ -22,7 +22,7 @@ pub(super) enum Shape {
     IntOrText,
     /// A message with JSON in it.
     Raw,
-    /// A message with a list of texts.
+    /// A message that contains a list of strings.
     Texts,
     SchemaOrBool,
     SchemaOrSchemas,
@@ -31,13 +31,13 @@ pub(super) enum Shape {
     Map(Box<Self>),
 }
 
-/// When JSON leaves a field out.
+/// The condition under which JSON omits a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Omit {
     Never,
-    /// If it is empty and no message.
+    /// Omitted if it is empty and not a message.
     Empty,
-    /// If it is empty.
+    /// Omitted if it is empty.
     Zero,
 }
 

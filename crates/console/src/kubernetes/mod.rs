@@ -32,11 +32,11 @@ type WireFields<'a> = [(u32, WireValue<'a>)];
 /// A decoded object.
 pub(crate) struct Object<'a> {
     pub(crate) tree: Tree<'a>,
-    /// Whether the type is known. Otherwise the fields have numbers for names.
+    /// Whether the type is known. Otherwise the fields are named by their numbers.
     pub(crate) is_known: bool,
 }
 
-/// Decodes a stored object. None if the value is no such object.
+/// Decodes a stored Kubernetes object, or returns `None` if the value is not one.
 pub(crate) fn decode(value: &[u8]) -> Option<Object<'_>> {
     let envelope = fields(value.strip_prefix(PREFIX)?)?;
     let type_meta = fields(last(&envelope, 1)?.bytes()?)?;
@@ -55,7 +55,7 @@ pub(crate) fn decode(value: &[u8]) -> Option<Object<'_>> {
     Some(Object { tree: Tree::Map(named), is_known: known.is_some() })
 }
 
-/// Of a field that is there several times, the last one counts.
+/// Returns the last occurrence of a field, which overrides earlier ones.
 fn last<'a>(wires: &WireFields<'a>, number: u32) -> Option<WireValue<'a>> {
     wires.iter().rev().find(|(other, _)| *other == number).map(|(_, wire)| *wire)
 }
@@ -82,7 +82,7 @@ fn message(bytes: &[u8], number: usize, depth: usize) -> Option<NamedFields<'_>>
     Some(named)
 }
 
-/// The value of a field, or None if JSON leaves it out. The outer None stands for damaged bytes.
+/// Returns a field's value, or `Some(None)` if JSON omits it. `None` means that the bytes are malformed.
 #[allow(clippy::option_option, reason = "damaged and left out are different things")]
 fn value<'a>(wires: &WireFields<'a>, field: &Field, depth: usize) -> Option<Option<Tree<'a>>> {
     let mut all = wires.iter().filter(|(number, _)| *number == field.number).map(|(_, wire)| *wire);
@@ -185,7 +185,7 @@ fn raw(wire: WireValue<'_>) -> Tree<'_> {
     json.unwrap_or_else(|| Tree::Text(BASE64_STANDARD.encode(bytes).into()))
 }
 
-/// The types of a schema that accept a schema or something simpler.
+/// Decodes the schema types that hold either a schema or a simpler value.
 fn schema_or<'a>(wires: &WireFields<'a>, shape: &Shape, depth: usize) -> Option<Tree<'a>> {
     let schema =
         |wire: WireValue<'a>| decode_single(wire, &Shape::Message(KINDS.schema), depth + 1);
@@ -254,7 +254,7 @@ fn decode_unknown_message(bytes: &[u8], depth: usize) -> Option<NamedFields<'_>>
     Some(named.collect())
 }
 
-/// The wire does not say whether bytes are a text or a message: what reads as a text is one.
+/// The wire format does not distinguish strings from messages, so bytes that look like text are treated as a string.
 fn guess_value(wire: WireValue<'_>, depth: usize) -> Tree<'_> {
     match wire {
         WireValue::Varint(value) | WireValue::Fixed64(value) => {

@@ -10,7 +10,7 @@ pub(super) enum WireValue<'a> {
     Bytes(&'a [u8]),
 }
 
-/// The numbers and values of all fields, in their order. None if the bytes are no message.
+/// Returns the numbers and values of all fields in order, or `None` if the bytes are not a valid message.
 pub(super) fn fields(mut rest: &[u8]) -> Option<Vec<(u32, WireValue<'_>)>> {
     let mut fields = Vec::new();
     while !rest.is_empty() {
