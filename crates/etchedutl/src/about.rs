@@ -1,4 +1,4 @@
-//! What the tool says about itself to shells and to `man`, made from the table of commands.
+//! Shell completions and the man page, generated from the command table.
 
 use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
 use etched_cli::completion::{CompletionContext, Tool, ValueHint};
@@ -9,7 +9,7 @@ use crate::reference::EXIT_CODES;
 use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
 use crate::{Failure, descriptions};
 
-/// The completion script that the arguments ask for; `usage` is how the command is called.
+/// Returns the completion script that the arguments request. `usage` is the command's usage text.
 ///
 /// # Errors
 /// [`Failure::Arguments`].
@@ -80,7 +80,7 @@ pub(crate) fn manual(root: &Command) -> String {
     page.section("SEE ALSO").paragraph("etched(1)").into_text()
 }
 
-/// A command that does something, or those below one.
+/// Adds a leaf command to the page, or recurses into a command's subcommands.
 fn describe(page: Page, command: &Command, at: &str) -> Page {
     if !command.subcommands.is_empty() {
         let at = format!("{at}{} ", command.name());

@@ -1,6 +1,6 @@
-//! The flags for a cluster. They are etcdctl's, and so are the variables `ETCDCTL_...` that stand for them.
+//! Flags for connecting to a cluster. The flags and their `ETCDCTL_...` variables are the same as etcdctl's.
 //!
-//! A mistake in them ends the command here, with the name of the flag.
+//! An invalid value fails the command here, with an error that names the flag.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -106,14 +106,14 @@ pub(crate) fn explicit_client_config(
     let found = found.unwrap_or_else(|error| Err(error.to_string()));
     let found = found.map_err(|error| Failure::Failed(format!("--{}: {error}", DOMAIN.name)))?;
     let mut urls: Vec<String> = found.into_iter().map(|found| found.url).collect();
-    // A record must not turn TLS off.
+    // An SRV record must not be able to disable TLS.
     if urls.iter().any(|url| url.starts_with("https:")) || !value(given, &CA).is_empty() {
         urls.retain(|url| url.starts_with("https:"));
     }
     client_config_for(given, DOMAIN.name, &urls.join(",")).map(Some)
 }
 
-/// The cluster at these endpoints, which come from the flag with the name `source`.
+/// Builds the client configuration for these endpoints. `source` is the name of the flag that they came from.
 pub(crate) fn client_config_for(
     given: &ParsedArguments,
     source: &str,
@@ -124,12 +124,12 @@ pub(crate) fn client_config_for(
         return Err(flag_error(source, "there is no endpoint"));
     }
     for text in &endpoints {
-        // A URL may have a password.
+        // A URL may contain a password.
         let shown = text.rsplit('@').next().unwrap_or(text);
         let wrong = |reason| flag_error(source, &format!("{shown:?} is no endpoint: {reason}"));
         Endpoint::check(text).map_err(wrong)?;
     }
-    // A variable that is not set must not turn TLS off.
+    // An empty value from an unset shell variable must not disable TLS.
     let is_empty = |flag: &Flag| is_given(given, flag) && value(given, flag).is_empty();
     if let Some(flag) = [CA, CERT, KEY].into_iter().find(is_empty)
         && endpoints.iter().any(|text| !text.contains("://"))
@@ -197,7 +197,7 @@ fn duration(given: &ParsedArguments, flag: &Flag) -> Result<Option<Duration>, Fa
     Ok((nanos > 0).then(|| Duration::from_nanos(nanos)))
 }
 
-/// The files of TLS, if they can be used.
+/// Returns the TLS files after checking that they are usable.
 fn tls(given: &ParsedArguments, skip_verify: bool) -> Result<TlsInfo, Failure> {
     let file = |flag| Some(value(given, flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
     let ca = TlsInfo { trusted_ca_file: file(&CA), ..TlsInfo::default() };

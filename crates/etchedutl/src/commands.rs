@@ -1,4 +1,4 @@
-//! The table of commands, and the choice of one by the arguments.
+//! The command table, and dispatch from the arguments to a command.
 
 use std::fs::File;
 use std::path::Path;
@@ -125,7 +125,7 @@ const ROOT: Command = Command {
 /// # Errors
 /// [`Failure`].
 pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
-    // etcdutl has no such command, and help lists etcdutl's.
+    // `man` is handled separately because etcdutl lacks it, and the help lists etcdutl's commands.
     if arguments == ["man"] {
         return Ok(about::manual(&ROOT));
     }
@@ -171,7 +171,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     {
         return Err(Failure::Command { name: format!("{word:?}"), who: format!("{TOOL} {name}") });
     }
-    // etcdutl prints its usage and succeeds, so a script would believe that it has a snapshot.
+    // etcdutl prints its usage and exits successfully, so a script would assume that a snapshot was saved.
     if command.name() == SNAPSHOT.name()
         && given.positionals.first().is_some_and(|word| word == "save")
     {
@@ -194,7 +194,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     }
 }
 
-/// The command that the first words name, the names of the commands above it, and the other arguments.
+/// Returns the command that the leading words name, the names of its parent commands, and the remaining arguments.
 fn find(arguments: &[String]) -> Result<(&'static Command, String, Vec<String>), Failure> {
     let mut command: &Command = &ROOT;
     let mut path = String::new();
@@ -220,7 +220,7 @@ fn find(arguments: &[String]) -> Result<(&'static Command, String, Vec<String>),
     Ok((command, path, rest))
 }
 
-/// The first argument that is neither a flag nor a flag's value; only flags of every command stand before one.
+/// Returns the index of the first argument that is neither a flag nor a flag's value. Only global flags can precede it.
 fn first_positional(arguments: &[String]) -> Option<usize> {
     let mut index = 0;
     while let Some(argument) = arguments.get(index) {
@@ -233,9 +233,9 @@ fn first_positional(arguments: &[String]) -> Option<usize> {
     None
 }
 
-/// A command by its name or an unambiguous beginning of it.
+/// Finds a subcommand by its name or an unambiguous prefix.
 fn find_subcommand(command: &'static Command, word: &str) -> Option<&'static Command> {
-    // For etcdutl, this beginning is unambiguous.
+    // This prefix is unambiguous in etcdutl.
     let word = if command.name() == TOOL && word == "s" { SNAPSHOT.name() } else { word };
     let exact = command.subcommands.iter().find(|below| below.name() == word);
     let mut prefix_matches =

@@ -45,7 +45,7 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     let greeting =
         format!("This console shows the cluster at {place}. {mode}\nPress Ctrl-C to end it.\n");
     let first = Once::new();
-    // The reader may close the output after the first address. The console goes on.
+    // The reader may close stdout after the first URL. The console keeps running.
     let print_address = move |address: &str| {
         first.call_once(|| _ = writeln!(std::io::stdout(), "{greeting}"));
         let text = "Open this address in a browser. It works once:";

@@ -1,6 +1,6 @@
 //! A description and examples of each command, for `--help` and the manual page.
 
-/// The command below the tool, what it does, and the arguments of its examples.
+/// Each entry holds a command's name without the tool name, its description, and the arguments of its examples.
 const TEXTS: &[(&str, &str, &[&str])] = &[
     (
         "",

@@ -12,7 +12,7 @@ use etched_bolt::{Builder, Database, Layout};
 
 /// Time between two attempts to lock a file in use.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The name of the new file. At its start, etcd deletes files whose names begin with `db.tmp`.
+/// The name of the temporary file. On startup, etcd deletes files whose names begin with `db.tmp`.
 const UNFINISHED: &str = "db.tmp.defrag";
 
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub(crate) enum Error {
     Io(#[from] io::Error),
 }
 
-/// Waits until no etcd has the file open. None waits without a limit.
+/// Waits until no etcd process has the file open. A timeout of `None` waits indefinitely.
 pub(crate) fn wait_until_unused(path: &Path, timeout: Option<Duration>) -> Result<(), Error> {
     lock(File::open(path)?, File::try_lock_shared, timeout).map(drop)
 }
@@ -52,7 +52,7 @@ fn lock(
     }
 }
 
-/// Replaces the database by one without free pages. It keeps its owner and mode.
+/// Replaces the database file with a copy that has no free pages, preserving the owner and mode.
 pub(crate) fn defragment(path: &Path, timeout: Option<Duration>) -> Result<(), Error> {
     let path = path.canonicalize()?;
     let old = lock(File::options().read(true).write(true).open(&path)?, File::try_lock, timeout)?;
@@ -90,12 +90,12 @@ fn write_copy(
     let new = file.metadata()?;
     if new.uid() != old.uid() || new.gid() != old.gid() {
         let changed = fchown(&file, Some(old.uid()), Some(old.gid()));
-        // Only root can give a file away. Another user who may write the database keeps the new one.
+        // Only root can change a file's owner. Any other user with write access becomes the owner of the new file.
         if new.uid() == 0 {
             changed?;
         }
     }
-    // Some file systems have no modes.
+    // Some file systems do not support permissions.
     let _ = file.set_permissions(old.permissions());
     Ok(file.sync_all()?)
 }

@@ -39,7 +39,7 @@ use std::process::ExitCode;
 
 use etched_cli::cobra::ArgumentError;
 
-/// Runs the command that the arguments of the process name.
+/// Runs the command given by the process's arguments.
 pub fn main() -> ExitCode {
     let words: Vec<String> =
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
@@ -67,7 +67,7 @@ pub fn main() -> ExitCode {
 /// The reason why a command has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// The arguments do not parse; etcdutl shows how it is called and repeats the error.
+    /// The arguments cannot be parsed. etcdutl prints the usage and repeats the error.
     #[error("Error: {error}\n{usage}\nError: {error}\n")]
     Arguments { error: ArgumentError, usage: String },
     /// There is no such command; `who` has no subcommand of that name.
@@ -75,16 +75,16 @@ pub(crate) enum Failure {
         "Error: unknown command {name} for \"{who}\"\nRun '{who} --help' for usage.\nError: unknown command {name} for \"{who}\"\n"
     )]
     Command { name: String, who: String },
-    /// etcdutl has this form of the command, and etched does not.
+    /// etcdutl supports this form of the command, but etched does not.
     #[error("Error: {0}\n")]
     Unsupported(&'static str),
-    /// Arguments that parse and make no sense.
+    /// The arguments parse but are invalid.
     #[error("Error: {0}\n")]
     BadArguments(String),
-    /// `--write-out` with a format that is none, or that the command does not have.
+    /// The `--write-out` format is unknown, or the command does not support it.
     #[error("Error: {0}\n")]
     Format(String),
-    /// What was attempted failed.
+    /// The operation failed.
     #[error("Error: {0}\n")]
     Failed(String),
     /// The report about a cluster that is not known to be healthy. It goes to the standard output.

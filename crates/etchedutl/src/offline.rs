@@ -33,7 +33,7 @@ pub(crate) const HASH_KV_FLAGS: [Flag; 1] = [REVISION];
 /// Flags of `defrag`.
 pub(crate) const DEFRAG_FLAGS: [Flag; 1] = [DATA_DIR];
 
-/// The hash of a store's keys; `usage` is how the command is called.
+/// Hashes a store's keys. `usage` is the command's usage text.
 ///
 /// # Errors
 /// [`Failure`].
@@ -77,7 +77,7 @@ fn hash_of_etcd(given: &ParsedArguments, file: &Path, revision: i64) -> Result<K
     })
 }
 
-/// Gives a store's free pages back.
+/// Returns a store's free pages to the file system.
 ///
 /// # Errors
 /// [`Failure`].
@@ -118,7 +118,7 @@ fn offline(given: &ParsedArguments) -> Offline {
     Offline { lock_timeout: Some(timeout).filter(|timeout| !timeout.is_zero()) }
 }
 
-/// The error in the words of etcdutl, without the words that a server puts before it.
+/// Formats the error as etcdutl does, without the server's prefix.
 fn message(error: &StartError) -> String {
     match error {
         StartError::Store(error) => error.to_string().trim_start_matches("etcdserver: ").to_owned(),

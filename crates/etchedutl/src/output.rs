@@ -20,10 +20,10 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// The format of that name.
+    /// Parses a format name.
     ///
     /// # Errors
-    /// In the words of etcdutl.
+    /// Fails with etcdutl's message if the format is unsupported.
     pub(crate) fn parse(name: &str) -> Result<Self, Failure> {
         match name {
             "simple" => Ok(Self::Simple),
@@ -38,10 +38,10 @@ impl Format {
         }
     }
 
-    /// The format of a command that has only two.
+    /// Parses the format for a command that supports only simple and JSON output.
     ///
     /// # Errors
-    /// The format is another one.
+    /// Fails for any other format.
     pub(crate) fn simple_or_json(given: &ParsedArguments) -> Result<Self, Failure> {
         match Self::parse(given.text(&WRITE_OUT))? {
             Self::Fields | Self::Table => Err(Failure::Format(
@@ -104,7 +104,7 @@ fn cells(status: &Status) -> [String; 5] {
     ]
 }
 
-/// A size in steps of 1000, with one digit behind the point below 10.
+/// Formats a size in powers of 1000, with one decimal place for values below 10.
 fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     let mut unit = 0;
@@ -121,7 +121,7 @@ fn format_size(bytes: u64) -> String {
     }
 }
 
-/// One row in a frame: heads in the middle, values to the right.
+/// Renders a one-row table with centred headers and right-aligned values.
 fn table(heads: &[&str], cells: &[String]) -> String {
     let widths: Vec<usize> =
         heads.iter().zip(cells).map(|(head, cell)| head.len().max(cell.len())).collect();

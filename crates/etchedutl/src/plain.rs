@@ -1,8 +1,7 @@
-//! Keeps text from a cluster, a backup or a data directory from controlling the terminal or forging lines.
+//! Prevents text from a cluster, a backup or a data directory from controlling the terminal or forging lines.
 //!
-//! [`lines`] filters a command's whole output. A name that is inserted into a report also needs [`line()`], because only
-//! there is it known that a line break belongs to the name. The escapes have the form of JSON, so that JSON output keeps
-//! its values.
+//! [`lines`] filters a command's whole output. A name inserted into a report also needs [`line()`], because only the
+//! call site knows that a line break is part of the name. The escapes use JSON syntax, so JSON output keeps its values.
 
 use std::fmt::Write as _;
 

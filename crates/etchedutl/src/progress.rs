@@ -1,6 +1,7 @@
-//! A progress bar on standard error. It is shown only on a terminal.
+//! A progress bar on standard error, shown only on a terminal.
 //!
-//! The crate indicatif would replace the formatting only: the work counts its steps for every caller, not for a bar.
+//! The `indicatif` crate would replace only the formatting, because operations count their progress for all callers,
+//! not just for a bar.
 
 use std::io::{IsTerminal as _, Write as _, stderr};
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use etched_server::Progress;
 
 /// How often the bar is drawn.
 const TICK: Duration = Duration::from_millis(100);
-/// Characters of the bar.
+/// The width of the bar in characters.
 const WIDTH: u64 = 30;
 
 /// Runs `work`, and shows its progress.

@@ -16,7 +16,7 @@ Each command takes `--write-out` or `-w`: `simple` by default, and `json` for re
 `fields` and `table`. etcdutl's `--timeout` is accepted, and has no effect. `etchedutl --version` prints the version.
 ";
 
-/// The exit codes, and their meanings. Those for wrong calls are etcdutl's.
+/// The exit codes and their meanings. The codes for usage errors match etcdutl's.
 pub(crate) const EXIT_CODES: &[(u8, &str)] = &[
     (0, "The command has succeeded."),
     (
@@ -39,7 +39,7 @@ pub(crate) fn page(root: &Command) -> String {
     text
 }
 
-/// A command and those below it. `described` has the rows of flags so far, each with its command.
+/// Renders a command and its subcommands. `described` holds the flag rows rendered so far, each with its command.
 fn section(command: &Command, parent: &str, described: &mut Vec<(String, String)>) -> String {
     let name = format!("{parent}{}", command.name());
     let (description, examples) = descriptions::find(&name).unwrap_or((command.about, &[]));
@@ -56,7 +56,7 @@ fn section(command: &Command, parent: &str, described: &mut Vec<(String, String)
     text
 }
 
-/// Flags that an earlier command has too share one row, which links to that command.
+/// Flags already described for an earlier command share one row, which links to that command.
 fn flag_table(flags: &[Flag], command: &str, described: &mut Vec<(String, String)>) -> String {
     let mut rows = String::new();
     let mut repeated = BTreeMap::<String, Vec<String>>::new();

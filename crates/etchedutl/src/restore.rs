@@ -85,7 +85,7 @@ pub(crate) const FLAGS: [Flag; 11] = [
     COMPACTED,
 ];
 
-/// Restores; prints nothing but its log.
+/// Restores a snapshot. Prints only log lines.
 ///
 /// # Errors
 /// [`Failure`].
@@ -123,7 +123,7 @@ pub(crate) fn bump(given: &ParsedArguments) -> Result<u64, Failure> {
     check_bump(given, bump).map(|()| bump)
 }
 
-/// Checks that `--mark-compacted` is given with a higher revision, and only then.
+/// Checks that `--mark-compacted` is given if and only if the revision is bumped.
 pub(crate) fn check_bump(given: &ParsedArguments, bump: u64) -> Result<(), Failure> {
     if (bump > 0) == given.is_on(COMPACTED.name) {
         return Ok(());
@@ -132,7 +132,7 @@ pub(crate) fn check_bump(given: &ParsedArguments, bump: u64) -> Result<(), Failu
     Err(Failure::BadArguments(text.to_owned()))
 }
 
-/// What is restored for which cluster, by these flags; `cluster` has its members.
+/// Builds the restore plan from the flags. `cluster` lists the members.
 pub(crate) fn plan(
     given: &ParsedArguments,
     snapshot: &Path,
@@ -172,8 +172,7 @@ pub(crate) fn plan(
     })
 }
 
-/// Whether the directory is empty. The files of a restore that was killed do not count, and neither does the directory that a
-/// file system has at the root of a volume.
+/// Whether the directory is empty, ignoring the files of an interrupted restore and `lost+found`.
 fn is_empty(directory: &Path) -> bool {
     let is_ignored = |entry: std::io::Result<std::fs::DirEntry>| {
         entry.is_ok_and(|entry| {
@@ -183,7 +182,7 @@ fn is_empty(directory: &Path) -> bool {
     std::fs::read_dir(directory).is_ok_and(|mut entries| entries.all(is_ignored))
 }
 
-/// The error in the words of etcdutl.
+/// Formats the error as etcdutl does.
 pub(crate) fn message(error: &RestoreError) -> String {
     match error {
         RestoreError::Io { action, path, source } => {
@@ -193,7 +192,7 @@ pub(crate) fn message(error: &RestoreError) -> String {
     }
 }
 
-/// The same for a directory that is written for etcd.
+/// Formats an error from writing a directory for etcd, like `message`.
 pub(crate) fn export_message(error: &ExportError) -> String {
     match error {
         ExportError::Folder(error) => message(error),

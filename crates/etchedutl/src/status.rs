@@ -35,7 +35,7 @@ const HEADS: [&str; 10] = [
     "CERT EXPIRES",
 ];
 
-/// Gives `--wait` its value if it has none, as cobra does for a flag with an optional value.
+/// Supplies the default value for a bare `--wait`, as cobra does for a flag with an optional value.
 pub(crate) fn complete_wait(arguments: &mut [String]) {
     for argument in arguments.iter_mut().filter(|argument| *argument == "--wait") {
         argument.push_str("=5m");
@@ -81,7 +81,7 @@ fn observe(given: &ParsedArguments, wait: Duration) -> Result<Report, Failure> {
     let runtime = runtime.map_err(|error| Failure::Failed(error.to_string()))?;
     let observer = Observer::new(Arc::new(client), Shell::new(&access), access.timeouts.command);
     let report = runtime.block_on(observer.wait(wait));
-    // A look-up of a name may still hang.
+    // A DNS lookup may still be blocked.
     runtime.shutdown_background();
     Ok(report)
 }

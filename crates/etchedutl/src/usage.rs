@@ -1,4 +1,4 @@
-//! The help text of each command, in the layout of etcdutl's library.
+//! The help text of each command, in the layout of cobra, which etcdutl uses.
 
 use etched_cli::cobra::{Flag, Kind, format_flags};
 
@@ -16,7 +16,7 @@ pub(crate) struct Command {
     pub(crate) valid_arguments: &'static [&'static str],
 }
 
-/// Name of the tool, where etcdutl says its own.
+/// The tool's name, printed wherever etcdutl prints its name.
 pub(crate) const TOOL: &str = "etchedutl";
 
 /// Format of the output. Every command takes it.
@@ -46,7 +46,7 @@ pub(crate) const HELP_FLAG: Flag = Flag {
 /// Flags of every command.
 pub(crate) const GLOBAL: [Flag; 2] = [TIMEOUT, WRITE_OUT];
 
-/// The flags of several lists, of which there must be `N` in all.
+/// Concatenates flag lists, which must contain `N` flags in total.
 pub(crate) const fn concat_flags<const N: usize>(lists: &[&[Flag]]) -> [Flag; N] {
     let mut all = [HELP_FLAG; N];
     let mut rest = all.as_mut_slice();
@@ -93,7 +93,7 @@ impl Command {
         let own = if is_tool { &[self.flags, &GLOBAL].concat() } else { self.flags };
         text += &format!("\nFlags:\n{}", format_flags(own, Some(name)));
         if !is_tool {
-            // The commands that etcdutl lacks do not show a flag that has no effect.
+            // Commands that etcdutl lacks omit a flag that has no effect from their help.
             let is_own = path.ends_with(" backup")
                 || path.ends_with(" cluster")
                 || path == TOOL && name == "status"

@@ -1,7 +1,7 @@
-//! Lets the allocator give free memory back at once.
+//! Makes the allocator return free memory to the operating system immediately.
 //!
-//! mimalloc keeps it for a second. A running backup frees many buffers of some megabytes in that time, which doubles its
-//! memory.
+//! By default, mimalloc keeps it for a second. A running backup frees many multi-megabyte buffers in that time, which
+//! doubles its memory usage.
 
 #![allow(unsafe_code, reason = "the crate mimalloc has no call for its options")]
 
@@ -10,7 +10,7 @@ use std::ffi::{c_int, c_long};
 // This links the library that has the function below.
 use mimalloc as _;
 
-/// `mi_option_purge_delay`, in milliseconds. mimalloc keeps the numbers of its options in all versions.
+/// `mi_option_purge_delay`, in milliseconds. mimalloc's option numbers are stable across versions.
 const PURGE_DELAY: c_int = 15;
 
 // SAFETY: this is the declaration in `mimalloc.h`, and the function accepts all numbers.

@@ -42,7 +42,7 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
         }
         let mut history =
             HistoryPrinter { timeline, last: None, seen: 0, is_json, is_closed: false };
-        // Not the joined spans: no base may lead through all revisions of one.
+        // Do not use the merged spans, because no single base may cover all revisions of one.
         for span in timeline.spans_of_bases() {
             if span.last <= history.seen {
                 continue;
@@ -100,7 +100,7 @@ impl HistoryPrinter<'_> {
     /// Prints a change. The time of a change up to revision `base` is not known: it was made before the base.
     fn print(&mut self, change: Change, base: i64) {
         let revision = change.revision.main;
-        // The base after a gap has older changes too.
+        // The base after a gap also contains older changes.
         if revision <= self.seen || self.is_closed {
             return;
         }

@@ -1,7 +1,7 @@
-//! When the keys of a comparison were changed last.
+//! Finds when each key in a diff was last changed.
 //!
-//! The keys are asked for in ascending order. So a part of them is enough at a time, and the memory has a limit: the
-//! pieces of the backup are read once more for the next part.
+//! Keys are looked up in ascending order, so only one range of keys is held at a time. This bounds memory usage, at the
+//! cost of rereading the backup's pieces for each range.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -10,9 +10,9 @@ use etched_backup::{Backup, Error, KeyRange, Millis, Timeline};
 
 use super::moment::ResolvedRevision;
 
-/// Bytes of the keys that are known at the same time, with [`ENTRY_BYTES`] for each.
+/// Maximum bytes of keys held in memory, counting [`ENTRY_BYTES`] of overhead per key.
 const KEYS_BYTES: usize = if cfg!(test) { 1000 } else { 48 << 20 };
-/// Memory of an entry besides its key.
+/// Memory overhead per entry.
 const ENTRY_BYTES: usize = 100;
 
 /// The last changes between two revisions. If the backup has a gap there, only those after it.
@@ -25,7 +25,7 @@ pub(super) struct LastChanges<'b> {
 }
 
 impl<'b> LastChanges<'b> {
-    /// There are none if the cluster was restored between the two revisions.
+    /// Finds no changes if the cluster was restored between the two revisions.
     pub(super) fn between(
         backup: &'b Backup,
         old: &ResolvedRevision,
@@ -40,7 +40,7 @@ impl<'b> LastChanges<'b> {
         Self { backup, timeline: &new.timeline, revisions, keys, part }
     }
 
-    /// The revision and the time of the last change of a key. No later call may have a lower key.
+    /// Returns the revision and time of a key's last change. Keys must be passed in ascending order.
     pub(super) async fn get(&mut self, key: &[u8]) -> Result<Option<(i64, Millis)>, Error> {
         if self.part.end.as_ref().is_some_and(|end| key >= end.as_slice()) {
             self.part = self.read(key).await?;
@@ -65,7 +65,7 @@ impl<'b> LastChanges<'b> {
                 let found = match changes.next().await {
                     Ok(Some(found)) => found,
                     Ok(None) => return Ok(part),
-                    // The keys can be compared without this piece. Only its times are not known.
+                    // The diff does not need this piece. Only its timestamps are lost.
                     Err(error) if error.is_damage() => break,
                     Err(error) => return Err(error),
                 };

@@ -11,7 +11,7 @@ use super::moment::clock_overlap_warning;
 use super::{format_time, format_time_ceil, is_json, with_backup};
 use crate::Failure;
 
-/// Pauses that are shown. A backup that was often stopped has more.
+/// Maximum number of pauses shown. A backup that was often stopped has more.
 const PAUSES_MAX: usize = 10;
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {

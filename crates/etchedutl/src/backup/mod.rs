@@ -31,7 +31,7 @@ use crate::Failure;
 use crate::output::Format;
 use crate::usage::{Command, WRITE_OUT};
 
-/// Bytes that are read of a file with keys. The rest is left out.
+/// Maximum number of bytes read from a key file. The rest is ignored.
 const KEY_FILE_BYTES: u64 = 1 << 20;
 
 const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
@@ -42,7 +42,7 @@ const fn command(usage_line: &'static str, about: &'static str, flags: &'static 
     Command { usage_line, about, flags, subcommands: &[], valid_arguments: &[] }
 }
 
-/// The place of a command that reads a backup.
+/// The backup's location, for commands that read a backup.
 const FROM: Flag = flag(
     "from",
     Kind::Text,
@@ -50,7 +50,7 @@ const FROM: Flag = flag(
     "Required. Location of the backup: a folder, or s3://, gs:// or az://",
 );
 
-/// Chooses among the histories in a place.
+/// Selects one of the timelines in a backup.
 const TIMELINE: Flag = flag(
     "timeline",
     Kind::Text,
@@ -66,11 +66,11 @@ pub(crate) const IDENTITY: Flag = flag(
     "File with the secret key of an encrypted backup, as age-keygen writes it. May be repeated",
 );
 
-/// Flags of which a second, different value is refused: the first one would be ignored.
+/// Flags that reject a second, different value, because the first one would be ignored.
 const SINGLE_VALUE_FLAGS: [&str; 7] =
     ["at", "from", "only-key", "prefix", "revision", "timeline", "to"];
 
-/// The commands below `backup`.
+/// The subcommands of `backup`.
 const COMMANDS: [Command; 8] = [
     command(
         "diff <time or revision> [time or revision]",
@@ -98,7 +98,7 @@ pub(crate) const BACKUP: Command = Command {
     valid_arguments: &[],
 };
 
-/// Runs the command below `backup` that has this name. `usage` is its usage text, and `arguments` are those of `given`.
+/// Runs the `backup` subcommand `name`. `usage` is its usage text, and `given` is the parsed form of `arguments`.
 ///
 /// # Errors
 /// [`Failure`].
@@ -122,7 +122,7 @@ pub(crate) fn run(
     }
 }
 
-/// Refuses arguments of which a part would be ignored or changed.
+/// Rejects arguments that would be partly ignored or altered.
 fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> Result<(), String> {
     if let Some(wrong) = std::env::args_os().find(|argument| argument.to_str().is_none()) {
         return Err(format!(
@@ -162,7 +162,7 @@ fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> 
     Ok(())
 }
 
-/// The text of a file with keys.
+/// Reads a key file.
 fn key_file(flag: &Flag, path: &str) -> Result<String, Failure> {
     let wrong = |reason: &str| Failure::Failed(format!("--{}: {reason}", flag.name));
     if path.to_uppercase().starts_with("AGE-SECRET-KEY-") {
@@ -185,7 +185,7 @@ pub(crate) fn identities(given: &ParsedArguments) -> Result<Encryption, Failure>
     Ok(encryption)
 }
 
-/// The value of a flag that must be given.
+/// Returns the value of a required flag.
 fn required<'g>(
     given: &'g ParsedArguments,
     flag: &Flag,
@@ -197,7 +197,7 @@ fn required<'g>(
     }
 }
 
-/// Opens the backup that `--from` names, and does something with it.
+/// Opens the backup named by `--from`, and runs an operation on it.
 fn with_backup<T, E: std::fmt::Display>(
     given: &ParsedArguments,
     usage: String,
@@ -221,7 +221,7 @@ fn with_backup<T, E: std::fmt::Display>(
     .map_err(|error| failed(&error))?
 }
 
-/// The format of a command that has only two.
+/// Whether JSON output is selected, for commands that support only simple and JSON output.
 fn is_json(given: &ParsedArguments) -> Result<bool, Failure> {
     match Format::parse(given.text(&WRITE_OUT))? {
         Format::Fields | Format::Table => {
@@ -237,7 +237,7 @@ fn format_time(time: Millis) -> String {
     time.to_string()
 }
 
-/// The first whole second from a time on. So a user can give the result to `--at`.
+/// Formats a time rounded up to a whole second, so that the result can be passed to `--at`.
 fn format_time_ceil(begin: Millis) -> String {
     format_time(begin.saturating_add(999))
 }

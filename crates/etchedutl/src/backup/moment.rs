@@ -1,4 +1,4 @@
-//! A revision of a backup, as a user names it.
+//! Resolves the revision or time that a user specifies to a revision in the backup.
 
 use std::env::temp_dir;
 
@@ -19,7 +19,7 @@ pub(super) const AT: Flag = flag(
 pub(super) const REVISION: Flag =
     flag("revision", Kind::Number, "0", "Revision to restore, instead of --at");
 
-/// What a user asks for.
+/// The revision or time that the user specified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RevisionSpec {
     /// The newest revision of the backup.
@@ -34,7 +34,7 @@ pub(super) enum RevisionSpec {
 pub(super) struct ResolvedRevision {
     pub(super) timeline: Timeline,
     pub(super) revision: i64,
-    /// The end of the backup, if the user asked for no other moment.
+    /// The backup's end time, if the user specified no other point in time.
     pub(super) end: Option<Millis>,
 }
 
@@ -70,7 +70,7 @@ impl RevisionSpec {
         TimeArgument::parse(text, now).map(Self::Time).map_err(wrong)
     }
 
-    /// Whether it is the same revision on each machine and on each day.
+    /// Whether this resolves to the same revision on any machine and on any day.
     pub(super) fn is_absolute(self) -> bool {
         match self {
             Self::Last => false,
@@ -79,7 +79,7 @@ impl RevisionSpec {
         }
     }
 
-    /// Finds the revision. Tells the user which time was understood, and if the revision may be another one.
+    /// Resolves the revision. Tells the user how the time was interpreted, and warns if the revision is uncertain.
     pub(super) async fn resolve(self, backup: &Backup) -> Result<ResolvedRevision, String> {
         let has = |revision| move |timeline: &Timeline| timeline.newest_base(revision).is_ok();
         let mut notes = Vec::new();
@@ -165,7 +165,7 @@ async fn at(
     Ok(ResolvedRevision { timeline, revision, end: None })
 }
 
-/// Says that the clock has passed a range of time twice.
+/// Returns the warning for a time range that the clock passed twice.
 pub(super) fn clock_overlap_warning((since, until): (Millis, Millis)) -> String {
     format!(
         "the clock of the backup was set back, so the times between {} and {} are doubtful",
@@ -174,7 +174,7 @@ pub(super) fn clock_overlap_warning((since, until): (Millis, Millis)) -> String 
     )
 }
 
-/// An error with its times, or with the directory of the temporary files.
+/// Formats an error, adding the relevant times or the temporary directory.
 pub(super) fn message(error: Error) -> String {
     match error {
         Error::BeforeBegin { begin } => format!("{error}: at {}", format_time_ceil(begin)),

@@ -19,7 +19,7 @@ const DRY_RUN: Flag =
     flag("dry-run", Kind::Switch, "", "Show what would be removed, and remove nothing");
 pub(super) const FLAGS: [Flag; 4] = [FROM, HOURLY, DAILY, DRY_RUN];
 
-/// What stays, by these flags or by their defaults.
+/// Returns the retention policy from the flags or their defaults.
 pub(super) fn retention(given: &ParsedArguments) -> Retention {
     let number = |flag| given.text(flag).parse().unwrap_or(u32::MAX);
     Retention { hours: number(&HOURLY), days: number(&DAILY) }

@@ -63,7 +63,7 @@ pub(super) const FLAGS: [Flag; 34] = concat_flags(&[
     &CLUSTER_FLAGS,
 ]);
 
-/// The flags that only a restore into a directory has, and those that only a restore into a cluster has.
+/// Flags that apply only to a restore into a directory, followed by those that apply only to a restore into a cluster.
 const DIRECTORY_FLAGS: [Flag; 9] = [
     TO,
     directory::DATA_DIR,
@@ -82,7 +82,7 @@ const PLAN_LABELS: ChangeLabels = ["create", "change", "delete"];
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
     let wanted = RevisionSpec::from_flags(given)?;
-    // An empty value is usually a variable that is not set.
+    // An empty value usually comes from an unset shell variable.
     let is_empty = |flag: &&Flag| is_given(given, flag) && given.text(flag).is_empty();
     if let Some(flag) = [AT, PREFIX, ONLY_KEY, SNAPSHOT].iter().find(is_empty) {
         return Err(bad_arguments(&format!("--{} is empty", flag.name)));
@@ -113,7 +113,7 @@ fn history(given: &ParsedArguments, found: &ResolvedRevision) -> HistoryRetentio
     }
 }
 
-/// The text of an error of a restore to this path.
+/// Formats an error from a restore to `path`.
 fn error_message(error: RestoreError, path: &Path) -> String {
     match error {
         RestoreError::Backup(error @ Error::Io(_)) => format!("{}: {error}", path.display()),
@@ -275,7 +275,7 @@ fn into_cluster(
     Ok(if is_json { String::new() } else { keys_text(&found, restored, apply, is_one) })
 }
 
-/// Prints what becomes of a key, and returns whether it is restored. A lock is restored only if the user names its key.
+/// Prints the action for a key, and returns whether to restore it. A lock is restored only if the user names its key.
 fn print_and_select(difference: &Difference, is_named: bool, is_json: bool) -> bool {
     // A closed pipe must not stop a restore half way.
     if !is_named && difference.old.iter().chain(&difference.new).any(is_named_like_lock) {

@@ -62,7 +62,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     let encryption = encryption(given)?;
     let interval = interval(given)?;
     let metrics = Some(given.text(&METRICS)).filter(|text| !text.is_empty()).map(str::to_owned);
-    // Zeros alone keep everything.
+    // Pruning is disabled if both flags are zero or unset.
     let prunes = [HOURLY, DAILY].iter().any(|flag| !matches!(given.text(flag), "" | "0"));
     let keep = prunes.then(|| prune::retention(given));
     let settings = Settings {
@@ -79,7 +79,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     Ok(String::new())
 }
 
-/// An empty flag is refused: a variable that is not set must not turn encryption off.
+/// Rejects an empty flag, so that an unset shell variable cannot disable encryption.
 fn encryption(given: &ParsedArguments) -> Result<Encryption, Failure> {
     let Some(flag) = [RECIPIENT, RECIPIENTS_FILE].into_iter().find(|flag| is_given(given, flag))
     else {

@@ -22,7 +22,7 @@ pub(super) fn print(text: &str) -> io::Result<()> {
     io::stdout().write_all(plain::lines(text).as_bytes())
 }
 
-/// A key as text. A key with control characters is escaped, because they could change the terminal.
+/// Formats a key. Control characters are escaped, because the terminal could interpret them.
 pub(super) fn key(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.contains(char::is_control) => plain::line(text),
@@ -30,7 +30,7 @@ pub(super) fn key(key: &[u8]) -> String {
     }
 }
 
-/// Warns of the bases that a view has left out.
+/// Warns about the corrupt bases that a view skipped.
 pub(super) fn warn_of_damage(view: &View) {
     view.damages()
         .iter()
@@ -42,7 +42,7 @@ pub(super) fn keys_differ(count: usize) -> String {
     if count == 1 { "1 key differs".to_owned() } else { format!("{count} keys differ") }
 }
 
-/// Bytes in JSON, as in the output of etcdctl.
+/// Encodes bytes for JSON output, as etcdctl does.
 pub(super) fn base64(bytes: &[u8]) -> String {
     BASE64_STANDARD.encode(bytes)
 }
@@ -78,7 +78,7 @@ pub(super) fn difference(
     text
 }
 
-/// The same as one line of JSON.
+/// Formats a differing key as one line of JSON.
 pub(super) fn difference_as_json(
     difference: &Difference,
     words: ChangeLabels,

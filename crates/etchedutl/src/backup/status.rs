@@ -24,13 +24,13 @@ const QUICK: Flag = flag(
 );
 pub(super) const FLAGS: [Flag; 5] = [FROM, IDENTITY, TIMELINE, MAX_BEHIND, QUICK];
 
-/// The clock of the writer may be this much ahead of that of this machine.
+/// Maximum time by which the writer's clock may be ahead of the local clock.
 const AHEAD_MAX: Millis = 10_000;
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;
     let depth = if given.is_on(QUICK.name) { CheckDepth::Names } else { CheckDepth::Contents };
-    // The check takes time, in which the backup goes on.
+    // Read the clock first, because the backup keeps advancing during the check.
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
     let began = std::time::Instant::now();

@@ -1,4 +1,4 @@
-//! Reads a time as people type it. Each word counts: a text with a word that is not understood is refused.
+//! Parses times in the forms that people type. Input that contains an unrecognised word is rejected.
 
 use jiff::civil::{Date, Time};
 use jiff::tz::{Offset, TimeZone};
@@ -12,17 +12,18 @@ const SECONDS_DIGITS: usize = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TimeArgument {
     pub(super) timestamp: Timestamp,
-    /// Of the zone in which it was read.
+    /// The UTC offset of the time zone in which the time was interpreted.
     offset: Offset,
-    /// Whether it is the same on each machine and on each day.
+    /// Whether the input denotes the same instant on any machine and on any day.
     pub(super) is_absolute: bool,
 }
 
 impl TimeArgument {
-    /// A time without a date is the last one before `now`. One without a zone is in the zone of `now`.
+    /// Parses a time. Without a date, it is the most recent such time before `now`. Without a zone, it uses the zone of
+    /// `now`.
     ///
     /// # Errors
-    /// The reason.
+    /// Describes why the input is invalid.
     pub(super) fn parse(text: &str, now: &ZonedDateTime) -> Result<Self, &'static str> {
         let text = text.trim();
         let digits = text.strip_prefix('@').unwrap_or(text);
@@ -91,7 +92,7 @@ impl TimeArgument {
             rest.find(|c: char| !c.is_ascii_digit() && !":.,".contains(c)).unwrap_or(rest.len()),
         );
         let clock = match clock.find(':') {
-            // In `2026-12-24-10:42`, the last part is no offset.
+            // In `2026-12-24-10:42`, the last part is not an offset.
             None if clock.is_empty()
                 && date.is_some()
                 && !text[10..].trim_start_matches(['T', 't', '_']).starts_with(['+', '-']) =>
@@ -144,7 +145,7 @@ fn time_zone(text: &str) -> Result<Option<TimeZone>, &'static str> {
 }
 
 impl std::fmt::Display for TimeArgument {
-    /// In the zone in which it was read, and in UTC like all other times.
+    /// Formats the time in the zone in which it was interpreted, and in UTC like all other times.
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { timestamp, offset, .. } = self;
         match offset.is_zero() {

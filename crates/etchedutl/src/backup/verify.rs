@@ -126,7 +126,7 @@ async fn verify_all_bases(backup: &Backup, is_json: bool) -> Result<(), String> 
             has_losses |= gap.is_loss();
             eprintln!("{}", gap_text(timeline, gap));
         }
-        // A base that cannot be read has its own line, and must not end the report.
+        // An unreadable base is reported separately, and must not abort the report.
         match uncertain_auth_ranges(backup, timeline).await {
             Ok(ranges) => report_users(timeline, &ranges),
             Err(error) => plain::note(&format!(
@@ -162,7 +162,7 @@ fn report_users(timeline: &Timeline, ranges: &[(Millis, Millis)]) {
     }
 }
 
-/// Says which revisions and times the result holds for.
+/// Describes the revisions and times that the result covers.
 fn extent_text(timeline: &Timeline) -> String {
     let name = timeline.name;
     let mut text = String::new();
@@ -189,8 +189,8 @@ fn extent_text(timeline: &Timeline) -> String {
     text
 }
 
-/// Returns whether a timeline is missing that a note names, or that lies between two others of its cluster. `prune`
-/// removes the older ones first, unless they have no base.
+/// Reports missing timelines and returns whether there are any. A timeline is missing if a note refers to it, or if it
+/// lies between two others of its cluster. `prune` removes older timelines first, except for those without a base.
 fn report_lost_timelines(backup: &Backup) -> bool {
     for (name, until) in &backup.lost {
         let until = format_time(*until);

@@ -1,6 +1,6 @@
-//! Makes keys, CAs and certificates.
+//! Generates keys, CAs and certificates.
 //!
-//! Keys are of P-256. Certificates have key identifiers, key usages and basic constraints, as strict checks demand.
+//! Keys use P-256. Certificates include key identifiers, key usages and basic constraints, as strict verifiers require.
 
 use std::path::{Path, PathBuf};
 
@@ -15,12 +15,12 @@ use x509_parser::pem::parse_x509_pem;
 use super::files::{self, PUBLIC_MODE, SECRET_MODE, failure};
 use crate::Failure;
 
-/// For how long a CA is valid, unless its certificates are to last longer.
+/// A CA's validity in days, unless its certificates need to last longer.
 const CA_DAYS: u16 = 3650;
 /// A certificate is backdated by this much, for machines whose clocks are behind.
 const BACKDATED: Duration = Duration::hours(1);
 
-/// A name, and its place in the subject of a certificate.
+/// A name and the subject attribute that holds it.
 pub(super) type Name<'a> = (DnType, &'a str);
 
 /// The paths of a certificate and of its key.
@@ -45,7 +45,7 @@ impl CertPaths {
             .map_err(|_| failure(&self.key, "this is no key in PEM"))
     }
 
-    /// The key, which is made if there is none.
+    /// Loads the key, or generates it if it does not exist.
     fn load_or_create_key(&self) -> Result<KeyPair, Failure> {
         if !files::exists(&self.key) {
             let key = KeyPair::generate().map_err(|error| failure(&self.key, error))?;
@@ -60,7 +60,7 @@ impl CertPaths {
     }
 }
 
-/// What is read from a certificate.
+/// The fields parsed from a certificate.
 pub(super) struct CertInfo {
     pub(super) expiry: Timestamp,
     common_name: Option<String>,
@@ -96,7 +96,8 @@ pub(super) fn create_ca(pair: &CertPaths, name: &str, days: u16) -> Result<(), F
     pair.write(parameters.self_signed(&pair.load_or_create_key()?))
 }
 
-/// Makes the certificate of a client. With `hosts`, it is also that of a server: etcd's JSON gateway needs both usages.
+/// Issues a client certificate. With `hosts`, it is also a server certificate, because etcd's JSON gateway needs both
+/// usages.
 pub(super) fn issue(
     authority: &CertPaths,
     pair: &CertPaths,
@@ -139,7 +140,7 @@ fn parameters(
     if let Some(name) = name {
         parameters.distinguished_name.push(DnType::CommonName, name);
     }
-    // The library would derive it from the key, which a renewal keeps.
+    // By default the library derives the serial number from the key, which a renewal does not change.
     parameters.serial_number = Some(SerialNumber::from_slice(&random()?));
     let now = OffsetDateTime::now_utc();
     parameters.not_before = now - BACKDATED;

@@ -25,16 +25,16 @@ use super::settings::{self, PASSWORD};
 use crate::Failure;
 
 const PLAN: &str = "cluster.json";
-/// The two CAs. The first one also signs the certificates that members show to clients.
+/// The two CAs. The client CA also signs the server certificates that members present to clients.
 const CLIENT: &str = "client";
 const PEER: &str = "peer";
 
 pub(super) struct ClusterDir {
     pub(super) plan: Plan,
-    /// The days of the certificates that this command makes, if they are not those of the plan.
+    /// Overrides the plan's validity period for the certificates that this command issues.
     pub(super) days: Option<u16>,
     pub(super) path: PathBuf,
-    /// Keeps other commands out.
+    /// Prevents concurrent commands.
     _lock: File,
 }
 
@@ -90,10 +90,12 @@ impl ClusterDir {
         })
     }
 
-    /// Writes all files as the plan says. It makes missing certificates, and those of the names that `renews` chooses.
+    /// Writes all files according to the plan. Issues missing certificates, and renews those whose names `renews`
+    /// accepts.
     pub(super) fn save(&self, renews: impl Fn(&str) -> bool) -> Result<(), Failure> {
         self.plan.check()?;
-        // The last member may be new. If it cannot get a certificate, the settings of the others must not name it.
+        // Save the last member first, since it may be new. If its certificate cannot be issued, the other members'
+        // settings must not refer to it.
         for member in self.plan.members.iter().rev() {
             self.save_member(member, renews(&member.name))?;
         }
@@ -109,7 +111,7 @@ impl ClusterDir {
 
     fn save_member(&self, member: &Member, renews: bool) -> Result<(), Failure> {
         let directory = self.member_dir(&member.name);
-        // No client can have a name with a space, so a member is never taken for a user.
+        // Client names cannot contain a space, so a member is never mistaken for a user.
         let common_name = format!("member {}", member.name);
         for (kind, name, bundle) in [(CLIENT, "server", "ca.crt"), (PEER, "peer", "peer-ca.crt")] {
             let pair = CertPaths::new(&directory, name);
@@ -144,7 +146,8 @@ impl ClusterDir {
         let pair = CertPaths::new(&directory, "client");
         let trusted = directory.join("ca.crt");
         if renews || !pair.exists() {
-            // A common name would be taken for a user. Warnings of an expiry also find the name in the other place.
+            // A common name would be treated as a user name. Expiry warnings also find the name in the organizational
+            // unit.
             let place =
                 if client.is_user { DnType::CommonName } else { DnType::OrganizationalUnitName };
             self.issue(CLIENT, &pair, (place, &client.name), Vec::new())?;
@@ -171,7 +174,7 @@ impl ClusterDir {
         files::write(path, PUBLIC_MODE, &text)
     }
 
-    /// Moves the files of a former member or client away, so that a new one of that name gets new keys.
+    /// Archives the files of a removed member or client, so that a new one with the same name gets new keys.
     pub(super) fn archive(&self, name: &str) -> Result<(), Failure> {
         let removed = self.path.join("removed");
         files::create_private_dir(&removed)?;
@@ -184,7 +187,7 @@ impl ClusterDir {
         Ok(())
     }
 
-    /// The keys that are not in the directory any more.
+    /// Returns the keys that are missing from the directory.
     pub(super) fn missing_keys(&self) -> Vec<PathBuf> {
         self.pairs().into_iter().map(|pair| pair.key).filter(|key| !files::exists(key)).collect()
     }
@@ -219,8 +222,8 @@ impl ClusterDir {
     }
 }
 
-/// The names in a certificate of a member. Clients may come through a tunnel, and members on one machine connect from
-/// 127.0.0.1.
+/// Returns the host names for a member's certificate. Clients may connect through a tunnel, and members on the same
+/// machine connect from 127.0.0.1.
 fn hosts(member: &Member, kind: &str) -> Vec<String> {
     let mut hosts = member.hosts.clone();
     if kind == CLIENT

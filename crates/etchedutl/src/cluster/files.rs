@@ -1,4 +1,4 @@
-//! Reads and writes the files of a cluster's directory. A file appears whole or not at all, and is synced.
+//! Reads and writes the files in a cluster's directory. Writes are atomic and fsynced.
 
 use std::fmt::Display;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -13,7 +13,7 @@ use crate::Failure;
 /// The modes of files.
 pub(super) const SECRET_MODE: u32 = 0o600;
 pub(super) const PUBLIC_MODE: u32 = 0o644;
-/// Bytes of a file. A larger one is refused.
+/// Maximum file size. Larger files are rejected.
 const BYTES_MAX: u64 = 16 << 20;
 
 pub(super) fn failure(path: &Path, reason: impl Display) -> Failure {
@@ -33,7 +33,7 @@ pub(super) fn read(path: &Path) -> Result<String, Failure> {
     }
 }
 
-/// Whether anything has this name, even a link to a volume that is not mounted.
+/// Whether the path exists, even as a symlink to an unmounted volume.
 pub(super) fn exists(path: &Path) -> bool {
     !path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
@@ -43,7 +43,7 @@ pub(super) fn create_private_dir(path: &Path) -> Result<(), Failure> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error(path))
 }
 
-/// Writes a file, unless it has this text already.
+/// Writes a file, unless it already has these contents.
 pub(super) fn write(path: &Path, mode: u32, text: &str) -> Result<(), Failure> {
     if read(path).is_ok_and(|present| present == text) {
         return Ok(());

@@ -184,7 +184,7 @@ fn start_command(directory: &ClusterDir, member: &Member) -> String {
     format!("  ssh root@{} sh -s start < {script}\n", member.hosts[0])
 }
 
-/// A call of etcdctl for this cluster, whatever variables the user's shell has.
+/// Builds an etcdctl command for this cluster, regardless of the user's environment variables.
 fn etcdctl(directory: &ClusterDir, arguments: &str) -> String {
     let variables = settings::shell_quote(&directory.client_dir(plan::ROOT).join("etcdctl.env"));
     format!("(unset ETCDCTL_DISCOVERY_SRV; . {variables} && etcdctl {arguments})")

@@ -12,9 +12,9 @@ use crate::Failure;
 
 /// The version of the directory's layout.
 pub(super) const FORMAT: u32 = 1;
-/// The administrator, who is a client of each cluster.
+/// The administrator, a client that every cluster has.
 pub(super) const ROOT: &str = "root";
-/// Bytes of a name. A common name has at most 64, and that of a member begins with `member `.
+/// Maximum length of a name in bytes. A common name is limited to 64 bytes, and a member's starts with `member `.
 const NAME_MAX: usize = 57;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -23,19 +23,20 @@ pub(super) struct Plan {
     pub(super) token: String,
     pub(super) client_port: u16,
     pub(super) peer_port: u16,
-    /// For how long new certificates are valid.
+    /// The validity of new certificates in days.
     pub(super) days: u16,
-    /// The number of the two CAs that sign.
+    /// The generation number of the two signing CAs.
     pub(super) signing_ca: u32,
-    /// During a change of the CAs: the number of the next or of the former ones, which are trusted too.
+    /// During a CA rotation, the generation number of the next or previous CAs, which are also trusted.
     pub(super) other_ca: Option<u32>,
-    /// Whether the members get the gate `RedirectClients`. A cluster that was made without it keeps its settings.
+    /// Whether the members enable the `RedirectClients` feature gate. A cluster created without it keeps its settings.
     ///
-    /// Add no further gate to the settings: a release that does not know it refuses to start, which blocks a downgrade.
+    /// Do not add further gates to the settings. A release that does not know a gate refuses to start, which blocks a
+    /// downgrade.
     #[serde(default)]
     pub(super) redirects_clients: bool,
-    /// Whether the members have formed the cluster of this token. From then on, a member without data must not take its
-    /// start for the first one: it would vote again under its old id.
+    /// Whether the cluster with this token has been bootstrapped. From then on, a member without data must not
+    /// bootstrap again, because it would vote again under its old ID.
     #[serde(default)]
     pub(super) has_started: bool,
     pub(super) members: Vec<Member>,
@@ -45,9 +46,9 @@ pub(super) struct Plan {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) name: String,
-    /// Host names and addresses. The first one is in its URLs, and all are in its certificates.
+    /// Host names and addresses. The member's URLs use the first one, and its certificates include all of them.
     pub(super) hosts: Vec<String>,
-    /// Whether it was added to a running cluster.
+    /// Whether the member was added to a running cluster.
     pub(super) joins: bool,
 }
 
@@ -80,7 +81,7 @@ impl Member {
         url(&self.hosts[0], port)
     }
 
-    /// The URL with its first IP address. A member that has only host names listens on all addresses.
+    /// Returns the URL with the member's first IP address. A member that has only host names listens on all addresses.
     pub(super) fn listen_url(&self, port: u16) -> String {
         let address = self.hosts.iter().find(|host| host.parse::<IpAddr>().is_ok());
         url(address.map_or("0.0.0.0", String::as_str), port)
@@ -112,7 +113,7 @@ impl Plan {
         self.other_ca.into_iter().chain([self.signing_ca]).collect()
     }
 
-    /// Fails unless each name is that of a member or a client.
+    /// Fails unless every name belongs to a member or a client.
     pub(super) fn require(&self, names: &[String]) -> Result<(), Failure> {
         match names.iter().find(|name| self.names().all(|known| known != **name)) {
             Some(name) => {
@@ -122,7 +123,7 @@ impl Plan {
         }
     }
 
-    /// The step of a change of the CAs that may be taken now.
+    /// Returns the next step of a CA rotation.
     pub(super) fn next_step(&self) -> &'static str {
         match self.other_ca {
             None => "trust",
@@ -131,7 +132,7 @@ impl Plan {
         }
     }
 
-    /// The step of a change of the CAs that was taken last.
+    /// Returns the most recently completed step of a CA rotation.
     pub(super) fn last_step(&self) -> Option<&'static str> {
         match self.next_step() {
             "sign" => Some("trust"),
@@ -140,7 +141,7 @@ impl Plan {
         }
     }
 
-    /// A number that each step of a change of the CAs raises by one.
+    /// Returns a counter that each step of a CA rotation increments by one.
     pub(super) fn ca_step(&self) -> u64 {
         2 * u64::from(self.signing_ca) + u64::from(self.other_ca.unwrap_or(self.signing_ca))
     }
@@ -208,7 +209,7 @@ fn is_host(host: &str) -> bool {
             && label.trim_matches('-') == label
             && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter))
     };
-    // A last label of digits is a mistyped address.
+    // An all-digit last label indicates a mistyped IP address.
     let is_number = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
     host.len() <= 253 && host.split('.').all(is_label) && !host.rsplit('.').take(1).any(is_number)
 }

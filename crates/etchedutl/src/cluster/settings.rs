@@ -1,4 +1,4 @@
-//! The texts of the settings: the variables of a member and of etcdctl, and the scripts that use them.
+//! Generates the environment files for members and etcdctl, and the scripts that use them.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -55,7 +55,7 @@ pub(super) fn client_env(plan: &Plan, trusted: &Path, own: &CertPaths) -> String
     variables.map(|(name, value)| format!("export ETCDCTL_{name}={value}\n")).concat()
 }
 
-/// The script that installs these files, by name and text, and the variables.
+/// Returns the script that installs `files`, given as names and contents, and the environment variables.
 pub(super) fn installer(files: &[(&str, String)], variables: &str) -> String {
     let line = |(name, text): &(&str, String)| {
         format!("    \"$1\" {name} {}\n", shell_quote(&text.trim_end()))
@@ -66,7 +66,7 @@ pub(super) fn installer(files: &[(&str, String)], variables: &str) -> String {
     include_str!("install.sh").replacen("# CONTENTS\n", &contents, 1)
 }
 
-/// The scripts of the procedures and their table of members, by the names of their files.
+/// Returns the management scripts and their member table, each with its file name.
 pub(super) fn procedures(plan: &Plan) -> [(&'static str, String); 3] {
     let row = |member: &Member| {
         let peer = member.url(plan.peer_port);
@@ -80,7 +80,7 @@ pub(super) fn procedures(plan: &Plan) -> [(&'static str, String); 3] {
     ]
 }
 
-/// The text as one word for a shell.
+/// Quotes `text` as one shell word.
 pub(super) fn shell_quote(text: &impl AsRef<OsStr>) -> String {
     let text = text.as_ref().to_string_lossy();
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:,@".contains(letter);

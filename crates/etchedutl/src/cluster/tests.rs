@@ -1,4 +1,4 @@
-//! What the commands do to the directory. The tests of `compat-tests/clusters` run clusters with these files.
+//! Tests the commands' effects on the directory. `compat-tests/clusters` runs clusters with the generated files.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;

@@ -49,8 +49,8 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     Ok(text(data_dir, &copied, format))
 }
 
-/// The new cluster. It has one member, which others join: a second copy, made for another member, would be of another
-/// revision.
+/// Returns the new cluster's configuration. It has a single member that others join, because a second copy for another
+/// member would end at a different revision.
 fn single_member_cluster(given: &ParsedArguments) -> String {
     let name = given.text(&restore::NAME);
     let urls = given.text(&restore::PEER_URLS).split(',').map(|url| format!("{name}={url}"));

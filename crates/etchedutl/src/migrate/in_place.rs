@@ -1,4 +1,5 @@
-//! `etchedutl migrate --to RELEASE --in-place`: gives a data directory back to etcd, without a second directory.
+//! `etchedutl migrate --to RELEASE --in-place`: converts a data directory back to etcd's format, without a second
+//! directory.
 
 use std::path::Path;
 

@@ -63,12 +63,12 @@ pub(crate) const FLAGS: [Flag; 26] = concat_flags(&[
     &[restore::TOKEN, restore::PEER_URLS, restore::NAME],
 ]);
 
-/// The estimated conversion speed, between those measured with one and with ten million keys on a local disk. The duration
-/// of the check is a poor estimate, because it includes reading the log.
+/// The estimated conversion speed, between the speeds measured with one and ten million keys on a local disk. The
+/// duration of the check is a poor estimate, because it includes reading the WAL.
 const BYTES_PER_MILLISECOND: u64 = 100_000;
-/// Time for the smallest database.
+/// The estimated conversion time for the smallest database.
 const MILLISECONDS_MIN: u64 = 100;
-/// Free space that is needed in addition to the new store: a start reserves some for the log and for removals.
+/// Free space needed in addition to the new store. At startup, etched reserves space for the WAL and for deletions.
 const MARGIN_BYTES: u64 = 64 << 20;
 
 /// Whether the arguments name a direction that etched supports, or ask for help.
@@ -203,7 +203,7 @@ fn export_to_etcd(given: &ParsedArguments, release: Release) -> Result<String, F
     })
 }
 
-/// What else to do before etcd starts. `own` are the settings that only etched knows.
+/// Returns the remaining steps before starting etcd. `own` lists the etched-only settings.
 fn advice(release: Release, needs_all: bool, own: &[String]) -> String {
     let mut text = String::new();
     if !own.is_empty() {
@@ -224,7 +224,7 @@ fn advice(release: Release, needs_all: bool, own: &[String]) -> String {
     text
 }
 
-/// The default of etcd.
+/// etcd's default quota.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
 
 /// The advice to raise the quota for a database of this size. etcd does not compress it.
@@ -274,7 +274,8 @@ fn check(given: &ParsedArguments) -> Result<String, Failure> {
     Ok(text(&found, took, free_bytes, &caveats, format))
 }
 
-/// Fails if the start would refuse its settings or another member. Returns what the check cannot decide.
+/// Fails if etched would reject its settings at startup, or would lock out another member. Returns the points that the
+/// check cannot decide.
 fn review_start(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
     let data_dir = given.text(&DATA_DIR).into();
     let directory = Directory { data_dir, wal_dir: wal_dir(given), is_copy: false };

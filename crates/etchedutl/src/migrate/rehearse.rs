@@ -48,7 +48,7 @@ pub(super) fn run(
     let timing = review.member.as_ref().map(|member| member.timing);
     let plan =
         Rehearsal { snapshot: given.text(&SNAPSHOT).into(), data_dir, wal_dir, work_dir, timing };
-    // On a terminal, the line takes the place of the bar.
+    // On a terminal, the line overwrites the progress bar.
     let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
     let result = with_progress_bar(|progress| {
         rehearse(&plan, progress, &mut |step| eprintln!("{clear}{step}"))
@@ -88,7 +88,7 @@ impl Report {
         self.member().map_or(Some(QUOTA_BYTES), |member| member.quota_bytes)
     }
 
-    /// Everything that speaks against the move.
+    /// Returns everything that blocks the migration.
     fn obstacles(&self) -> Vec<String> {
         let mut found = Vec::new();
         match &self.result {
@@ -268,7 +268,7 @@ fn compared(done: &RehearsalReport) -> Vec<String> {
     ]
 }
 
-/// The free space for a conversion: the new store, and the margin of a start.
+/// Returns the free space that a conversion needs: the new store plus the startup margin.
 const fn disk_bytes(done: &RehearsalReport) -> u64 {
     done.store_bytes + super::MARGIN_BYTES
 }

@@ -15,7 +15,7 @@ pub(super) const FILE: Flag = Flag {
     help: "With --rehearse, --check or --to: check the member's settings in this config file, file of variables, static pod, systemd unit or compose file",
 };
 
-/// What a start on `directory` makes of the file, or of the defaults without the flag.
+/// Reviews the settings file as a start on `directory` would. Without the flag, reviews the defaults.
 pub(super) fn review(
     given: &ParsedArguments,
     directory: Option<&Directory>,
@@ -25,11 +25,11 @@ pub(super) fn review(
         .map_err(|reason| Failure::Failed(format!("cannot read the settings in {path}: {reason}")))
 }
 
-/// The settings that only etched knows, and the quota, which is `u64::MAX` for no limit. Without a valid file, these are
-/// all such settings and None.
+/// Returns the etched-only settings and the quota, which is `u64::MAX` if unlimited. Without a valid file, returns all
+/// etched-only settings and `None`.
 pub(super) fn for_way_back(given: &ParsedArguments) -> Result<(Vec<String>, Option<u64>), Failure> {
     let review = match review(given, None) {
-        // The file only shortens an advice, so its content must not block the way back.
+        // The file only shortens the advice, so invalid contents must not block a rollback to etcd.
         Err(_) if Path::new(given.text(&FILE)).is_file() => None,
         review => Some(review?),
     };

@@ -1,7 +1,7 @@
-//! Whether a backup is newer than the most advanced directory.
+//! Determines whether a backup is newer than the most advanced directory.
 //!
-//! A backup has only committed changes. A log may end with entries that were never committed, and then its revision says
-//! too much: so the last change of the backup must also be in the log.
+//! A backup contains only committed changes. A raft log may end with uncommitted entries, which overstate its revision.
+//! The backup's last change must therefore also be present in the raft log.
 
 use std::path::PathBuf;
 
@@ -28,9 +28,10 @@ pub(super) struct NewestBackup {
     place: String,
     revision: i64,
     time: String,
-    /// Whether it has changes that the most advanced directory does not have.
+    /// Whether the backup contains changes that the most advanced directory lacks.
     pub(super) is_newer: bool,
-    /// Whether the place has other timelines. Then the directory may be of another history, with other revisions.
+    /// Whether the backup has other timelines. If so, the directory may belong to a different history with different
+    /// revisions.
     has_other_timelines: bool,
     #[serde(skip)]
     directory: (PathBuf, i64),
@@ -54,7 +55,7 @@ pub(super) fn compare(
         let backup =
             Backup::open(Repository::open(place, false)?.with_encryption(encryption)).await?;
         let timelines = backup.timelines.iter();
-        // Without a log, the cluster is not known.
+        // Without a WAL, the cluster ID is unknown.
         let timelines =
             timelines.filter(|timeline| !best.has_log || timeline.name.cluster == best.cluster_id);
         let ends = timelines.filter_map(|timeline| Some((timeline, timeline.spans().pop()?)));
@@ -85,7 +86,7 @@ pub(super) fn compare(
     }))
 }
 
-/// Whether the log has the last change of the backup.
+/// Whether the raft log contains the backup's last change.
 async fn has_last_change(
     backup: &Backup,
     timeline: &Timeline,

@@ -59,7 +59,7 @@ pub(crate) const FLAGS: [Flag; 12] = [
 /// The default revision bump. It exceeds any realistic number of lost writes.
 const BUMP_DEFAULT: u64 = 1_000_000_000;
 
-/// A given directory, and what is in it.
+/// A directory from the arguments, and the result of reading it.
 type ReadResult = (PathBuf, Result<Directory, ReadError>);
 
 /// Compares the directories. With `--apply`, also makes a new one.

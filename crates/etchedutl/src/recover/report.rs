@@ -1,4 +1,4 @@
-//! The texts of `etchedutl recover`, and the same facts as JSON.
+//! The text and JSON output of `etchedutl recover`.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -12,7 +12,7 @@ use super::ReadResult;
 use super::backup::NewestBackup;
 use crate::{data_dir, plain};
 
-/// Everything that the command says.
+/// The command's complete report.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
@@ -20,7 +20,7 @@ pub(super) struct Report {
     /// None if the directories cannot be compared.
     #[serde(skip_serializing_if = "Option::is_none")]
     most_advanced: Option<String>,
-    /// Entries at the end of its log that may not have been committed.
+    /// Number of entries at the end of that directory's raft log that may be uncommitted.
     pub(super) uncertain_entries: u64,
     pub(super) may_miss_writes: bool,
     missing_voters: Vec<String>,
@@ -307,7 +307,7 @@ impl NewCluster {
     }
 }
 
-/// The time in seconds, as in the log of a server.
+/// Formats a time in whole seconds, as in the server's log.
 fn time(at: SystemTime) -> Option<String> {
     let at = Timestamp::try_from(at).ok()?;
     Some(Timestamp::from_second(at.as_second()).ok()?.to_string())
