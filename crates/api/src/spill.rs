@@ -1,7 +1,8 @@
-//! A file for responses and events whose clients read slowly while others need the memory.
+//! A spill file for responses and events whose clients read slowly while other requests need the memory.
 //!
-//! All responses of a member share the file, so that they need one descriptor. It has no name, so nothing stays of it after
-//! a crash. On Linux, the blocks of each response go back to the disk. The file is closed when the last response has left it.
+//! All responses of a member share the file, so they need only one descriptor. The file is unlinked, so a crash leaves
+//! nothing behind. On Linux, the blocks of a finished response are returned to the file system. The file is closed when
+//! no response uses it any more.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +17,7 @@ use etched_member::state::member::MemberState;
 use etched_watch::{SpillStore, SpilledBytes};
 use parking_lot::Mutex;
 
-/// The file is given out in blocks of this size.
+/// The file's allocation unit.
 const BLOCK: usize = 64 << 10;
 /// The file does not grow beyond this size.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -44,7 +45,7 @@ struct BlockAllocator {
     free: Vec<u64>,
 }
 
-/// Bytes in the file, until this is dropped.
+/// Bytes stored in the spill file. Their blocks are freed on drop.
 #[derive(Debug)]
 struct Spilled {
     open: Arc<OpenFile>,
@@ -71,7 +72,7 @@ impl SpillFile {
         Self { member, open: Arc::default() }
     }
 
-    /// If there is no file yet, it is created at `path`.
+    /// Returns the open spill file, or creates one at `path`.
     fn open(&self, path: &Path) -> io::Result<Arc<OpenFile>> {
         if let Some(open) = self.open.lock().upgrade() {
             return Ok(open);
@@ -80,7 +81,7 @@ impl SpillFile {
             File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
         std::fs::remove_file(path)?;
         let mut known = self.open.lock();
-        // Another thread may have been faster.
+        // Another thread may have opened a file first.
         let open =
             known.upgrade().unwrap_or_else(|| Arc::new(OpenFile { file, space: Mutex::default() }));
         *known = Arc::downgrade(&open);
@@ -110,7 +111,7 @@ impl OpenFile {
         for run in blocks.chunk_by(|block, next| block + BLOCK as u64 == *next) {
             use rustix::fs::{FallocateFlags, fallocate};
             let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            // A file system without holes gets the blocks back when the file is closed.
+            // If the file system cannot punch holes, it reclaims the blocks when the file is closed.
             let _ = fallocate(&self.file, hole, run[0], (run.len() * BLOCK) as u64);
         }
         self.space.lock().free.append(&mut blocks);

@@ -21,10 +21,10 @@ pub(crate) use etched_net::origin::CallerId;
 use queue::{Admission, FairQueue};
 pub(crate) use queue::{AdmissionDecision, AdmissionPolicy, Demand, Usage};
 
-/// A caller may always have this many waiting requests.
+/// Number of waiting requests that a caller is always allowed.
 const WAITERS_PER_CALLER_MIN: usize = 64;
 
-/// A fair queue for tasks of any thread.
+/// A semaphore that serves callers fairly and can be shared between threads.
 #[derive(Debug)]
 pub(crate) struct FairSemaphore<R>(Arc<Mutex<FairQueue<R>>>);
 
@@ -43,7 +43,8 @@ impl<R: AdmissionPolicy> FairSemaphore<R> {
         self.0.lock().used(caller)
     }
 
-    /// Whether at least `most` requests wait, and more than [`WAITERS_PER_CALLER_MIN`] of them belong to this caller.
+    /// Whether at least `most` requests are waiting, and more than [`WAITERS_PER_CALLER_MIN`] of them belong to this
+    /// caller.
     pub(crate) fn has_too_many_waiters(&self, caller: CallerId, most: usize) -> bool {
         let queue = self.0.lock();
         queue.waiting() >= most && queue.waiting_by_caller(caller) > WAITERS_PER_CALLER_MIN
@@ -68,7 +69,7 @@ impl<R: AdmissionPolicy> FairSemaphore<R> {
     }
 }
 
-/// A request in the queue. Dropping it takes the request out.
+/// A queued request. Dropping it removes the request from the queue.
 #[derive(Debug)]
 pub(crate) struct Acquire<R: AdmissionPolicy> {
     semaphore: FairSemaphore<R>,
@@ -97,7 +98,7 @@ impl<R: AdmissionPolicy> Drop for Acquire<R> {
     }
 }
 
-/// A part of the capacity, until this is dropped.
+/// A share of the capacity, which is released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit<R: AdmissionPolicy> {
     semaphore: FairSemaphore<R>,

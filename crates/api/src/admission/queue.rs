@@ -1,11 +1,12 @@
-//! A fair queue: callers are served in turn, by the cost of their requests.
+//! A fair queue that serves callers in turn, weighted by the cost of their requests.
 //!
-//! The requests of one caller stay in order. Its first one has a tag: the virtual time at which it would be done if
-//! all callers got an equal part of the work. The lowest tag is served first. So a cheap request of a quiet caller
-//! passes the queue of a busy one, and an expensive request still gets its turn, because the virtual time goes on.
+//! Requests from one caller stay in order. Each caller's first waiting request is tagged with its virtual finish time:
+//! when it would complete if all callers shared the capacity equally. The lowest tag is served first. A cheap request
+//! from a quiet caller therefore overtakes a busy caller's backlog. An expensive request is not starved, because
+//! virtual time keeps advancing.
 //!
-//! A request waits, then is admitted, then runs. It begins to run only after the earlier ones of its caller, so their
-//! order does not depend on the order in which their tasks wake up. This module has no lock and no clock.
+//! A request waits, is admitted, and then runs. It starts only after its caller's earlier requests have started, so the
+//! order does not depend on which task wakes first. This module uses no lock and no clock.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::task::Waker;
@@ -15,16 +16,16 @@ use etched_net::origin::CallerId;
 /// What a request needs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Demand {
-    /// Its part of the capacity while it runs.
+    /// The capacity that the request occupies while it runs.
     pub(crate) size: usize,
-    /// Its work, in bytes or in their equivalent. This decides the order.
+    /// The request's work, in bytes or their equivalent. This determines the queue order.
     pub(crate) cost: usize,
     /// Whether it is a write with new data.
     pub(crate) adds_data: bool,
 }
 
 impl Demand {
-    /// A claim whose size is its cost.
+    /// Creates a demand whose size and cost are both `bytes`.
     pub(crate) const fn from_bytes(bytes: usize) -> Self {
         Self { size: bytes, cost: bytes, adds_data: false }
     }
@@ -37,13 +38,13 @@ pub(crate) struct Usage {
     pub(crate) by_caller: usize,
 }
 
-/// What happens to the request that is next.
+/// The policy's decision on the next request in the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AdmissionDecision {
     Admit,
-    /// It waits, and the next caller is tried.
+    /// The request keeps waiting, and the next caller is tried.
     Skip,
-    /// It waits, and so do all after it.
+    /// The request keeps waiting, and blocks all requests behind it.
     Stop,
 }
 
@@ -51,8 +52,8 @@ pub(crate) enum AdmissionDecision {
 pub(crate) trait AdmissionPolicy: Send + 'static {
     fn decide(&mut self, claim: Demand, used: Usage) -> AdmissionDecision;
 
-    /// Whether a request runs at once without using capacity. Its caller has no waiting requests, and `running` running
-    /// ones.
+    /// Whether a request may run immediately without using capacity. Its caller has no waiting requests, and `running`
+    /// requests in progress.
     fn is_exempt(&self, _claim: Demand, _running: usize) -> bool {
         false
     }
@@ -74,7 +75,7 @@ struct Request {
     admission: Option<Admission>,
 }
 
-/// A caller is forgotten when it has no request.
+/// The state of one caller. It is removed when the caller has no requests left.
 #[derive(Debug, Default)]
 struct Caller {
     /// The admitted requests, then those that wait.
@@ -122,7 +123,7 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         self.callers.get(&id).map_or(0, |caller| caller.requests.len())
     }
 
-    /// Lets a request run at once, unless it would pass another one or the rule is against it.
+    /// Starts a request immediately, unless it would overtake another request or the policy does not admit it.
     pub(super) fn try_run(&mut self, id: CallerId, claim: Demand) -> Option<Admission> {
         let known = self.callers.get(&id);
         if known.is_some_and(|caller| !caller.requests.is_empty()) {
@@ -141,7 +142,7 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         }
     }
 
-    /// Lets a request run, whatever the rule says.
+    /// Starts a request regardless of the policy.
     pub(super) fn run(&mut self, id: CallerId, size: usize) -> Admission {
         let admission = Admission { size, was_idle: self.used == 0 };
         let caller = self.callers.entry(id).or_default();
@@ -162,7 +163,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         self.last_number
     }
 
-    /// Lets a request run if it is admitted and the first of its caller. Otherwise `waker` is woken when it may be.
+    /// Starts a request if it is admitted and is its caller's first. Otherwise registers `waker` to be woken when that
+    /// may have changed.
     pub(super) fn poll(&mut self, id: CallerId, number: u64, waker: &Waker) -> Option<Admission> {
         let (caller, at) = self.find(id, number);
         let Some(admission) = caller.requests[at].admission.filter(|_| at == 0) else {
@@ -220,7 +222,7 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         self.admit();
     }
 
-    /// Admits requests for as long as the rule allows it.
+    /// Admits requests for as long as the policy allows.
     pub(super) fn admit(&mut self) {
         while let Some(place @ (tag, _, id)) = self.choose() {
             self.next.remove(&place);
@@ -256,7 +258,7 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         None
     }
 
-    /// Gives a tag to the first waiting request of a caller if it has none, and forgets a caller without requests.
+    /// Tags the caller's first waiting request if it is untagged, or removes the caller if it has no requests.
     fn update(&mut self, id: CallerId) {
         let caller = self.callers.get_mut(&id).expect("it had a request");
         match caller.requests.get(caller.admitted) {
@@ -277,7 +279,7 @@ impl<R: AdmissionPolicy> FairQueue<R> {
 }
 
 impl Caller {
-    /// The first request may have been polled while it was not the first yet.
+    /// Wakes the first request if it is admitted. It may have been polled before it reached the front.
     fn wake_first(&mut self) {
         let first = self.requests.front_mut().filter(|request| request.admission.is_some());
         if let Some(waker) = first.and_then(|request| request.waker.take()) {

@@ -1,16 +1,17 @@
-//! Limits the work of the proposals in flight, so that a new proposal never queues behind much work.
+//! Limits the work of the proposals in flight, so that a new proposal never queues behind a large backlog.
 //!
 //! ```text
 //! few small writes of a caller ─────────────────────────┐
 //! all others ──> fair queue ──while the window is open──┴──> member: log, replication, apply ──> outcome
 //! ```
-//! The window is [`WINDOW`] of work. If a write takes longer than [`WINDOW_TIME`] even without a load, because of a
-//! slow disk or distant members, the window grows in proportion. Otherwise it would limit the rate of writes. That time
-//! is measured on a write that finds the window empty. While the window is always full, it is emptied for this from
-//! time to time.
+//!
+//! The window admits [`WINDOW`] of work. With a slow disk or distant peers, a write can take longer than
+//! [`WINDOW_TIME`] even without load. The window then grows in proportion, because it would otherwise cap write
+//! throughput. This latency is measured on a write that finds the window empty. A window that is always full is drained
+//! periodically to take the measurement.
 //!
 //! A write waits for as long as other writes succeed, or until its client gives up. If none succeeds, it fails after
-//! the time of a request, as in etcd. All its waits count towards that time, also those for memory.
+//! the request timeout, as in etcd. All of its waits count towards that timeout, including waits for memory.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -43,23 +44,23 @@ const MEASURE_INTERVAL_FACTOR: u32 = 25;
 const MEASURE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// How often writes that wait for the flusher check again.
 const FLUSHER_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Memory of a small write that waits. If such writes use up the budget for requests, further ones of busy callers are
-/// refused.
+/// Memory charged for a small waiting write. Once such writes exhaust the request budget, further writes from busy
+/// callers are rejected.
 const WAITING_BYTES: usize = 8 << 10;
 
-/// The rule for proposals.
+/// The admission policy for proposals.
 pub(crate) struct Window {
     size_max: usize,
     flusher_is_behind: Box<dyn Fn() -> bool + Send>,
     /// Whether a task checks the flusher.
     checks_flusher: bool,
-    /// The last durations of writes without a load. The shortest one counts.
+    /// The latest write latencies measured without load. The shortest is used.
     durations: [Option<Duration>; 3],
-    /// Whether a write had to wait since the last of these.
+    /// Whether a write has had to wait since the last measurement.
     was_full: bool,
     next_measurement: Instant,
     last_outcome: Instant,
-    /// When a write found the window empty, if there was no outcome since.
+    /// When a write found the window empty, if no write has completed since.
     busy_since: Option<Instant>,
 }
 
@@ -94,7 +95,7 @@ impl Window {
         self.last_outcome = Instant::now();
         self.busy_since = None;
         let took = self.last_outcome - began;
-        // The first write of a full window has the others in its batch.
+        // The first write into a full window is batched with the others, so it is no measure of unloaded latency.
         if was_first && (!self.was_full || self.is_measurement_due()) {
             self.was_full = false;
             self.next_measurement =
@@ -212,7 +213,8 @@ impl ProposalQueue {
         }
     }
 
-    /// Waits until this member has all committed writes. Earlier waits count for the timeout, unless writes succeeded.
+    /// Waits until this member has applied all committed writes. Earlier waits count towards the timeout, unless other
+    /// writes have succeeded since.
     pub(crate) async fn catch_up(&self, origin: &mut CallContext) -> Result<(), Error> {
         let since = origin.begin_waiting();
         let progress = since.max(self.semaphore.0.lock().policy.last_outcome);
@@ -226,7 +228,7 @@ impl ProposalQueue {
         }
     }
 
-    /// When a write that waits has to ask again.
+    /// Returns the time at which a waiting write must check its timeout again.
     ///
     /// # Errors
     /// The write has waited for the request timeout, and no write has completed in that time.
@@ -240,13 +242,13 @@ impl ProposalQueue {
         if now < deadline { Ok(deadline) } else { Err(self.timeout_error(since)) }
     }
 
-    /// etcd's error for a write that has had no outcome `since` some time.
+    /// Returns etcd's timeout error for a write that has been pending since `since`.
     fn timeout_error(&self, since: Instant) -> Error {
         self.member.proposal_outcome(Err(Elapsed), since.into_std()).err().unwrap_or(Error::Timeout)
     }
 }
 
-/// Checks the queue again for as long as writes wait, because the flusher sends no event here.
+/// Retries admission periodically while writes are waiting, because the flusher does not notify this queue.
 async fn check_flusher(turns: FairSemaphore<Window>) {
     loop {
         tokio::time::sleep(FLUSHER_POLL_INTERVAL).await;

@@ -24,11 +24,11 @@ const RESERVED: [&str; 8] = [
     "te",
 ];
 
-/// The head of a call.
+/// The metadata and deadline of a call.
 #[derive(Debug)]
 pub(super) struct CallMetadata {
     metadata: HeaderMap,
-    /// The deadline of the client. It counts from the headers, and not from the end of the body.
+    /// The client's deadline, measured from the arrival of the headers rather than the end of the body.
     deadline: Option<Instant>,
     /// Whether the timeout was negative.
     is_expired: bool,
@@ -81,7 +81,7 @@ impl CallMetadata {
             Status::invalid_argument(format!("invalid grpc-timeout: {text}"))
         };
         let (count, unit) = text.to_str().ok().and_then(parse_timeout).ok_or_else(invalid)?;
-        // 0 means no timeout. A negative one is over at once.
+        // Zero means no timeout. A negative timeout expires immediately.
         self.is_expired = count < 0;
         if let Ok(count) = u64::try_from(count)
             && count > 0

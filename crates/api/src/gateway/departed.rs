@@ -1,8 +1,9 @@
-//! Drops the late write of an HTTP/1 client that has closed its connection.
+//! Drops a delayed write from an HTTP/1 client that has closed its connection.
 //!
-//! The server cannot tell such a client from one that has closed only its sending side and still waits, as `nc -N` does.
-//! So the member's own state decides. A write that the member can propose promptly runs. One that is delayed is dropped:
-//! its client may have timed out and gone on at another member, and the write would undo what it has done there.
+//! The server cannot distinguish such a client from one that has only half-closed and is still waiting, as `nc -N`
+//! does. The decision therefore depends on the member's state. A write that can be proposed promptly runs. A delayed
+//! write is dropped: its client may have timed out and failed over to another member, and the write would undo the
+//! client's later changes.
 //!
 //! | the write is delayed if | because |
 //! | --- | --- |
@@ -38,7 +39,7 @@ pub(super) async fn run_write<T>(
         tokio::time::sleep(EOF_WAIT).await;
     }
     let mut leader_changed = pin!(member.raft.until_leader_is_not(leader));
-    // The task that reads the EOF polls the call too, so that needs no waker.
+    // No waker is needed, because the task that reads the EOF also polls the call.
     let abandoned = poll_fn(|cx| {
         if !has_client_closed() {
             Poll::Pending

@@ -33,7 +33,7 @@ fn unary_error(status: &Status) -> Vec<u8> {
     out
 }
 
-/// The object for the status that ends a stream.
+/// Returns the JSON object for the status that ends a stream.
 pub(super) fn stream_error(status: &Status) -> Vec<u8> {
     let grpc = status.code() as i32;
     let http = http_code(status.code());
@@ -56,7 +56,7 @@ fn open_object(status: &Status, escape: Escape) -> Vec<u8> {
 /// The HTTP status for a gRPC code. FailedPrecondition does not become 412, because that status has another meaning in
 /// HTTP.
 pub(super) fn http_code(code: Code) -> StatusCode {
-    /// nginx's code for a client that has left.
+    /// nginx's status code for a client that has disconnected.
     const CLIENT_CLOSED_REQUEST: u16 = 499;
     match code {
         Code::Ok => StatusCode::OK,

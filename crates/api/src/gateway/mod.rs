@@ -4,14 +4,16 @@
 //! HTTP body ──JsonSplitter──> JSON values ──json::decode──> a gRPC request made here ──> v3rpc::serve
 //! HTTP body <──lines or one object <──json::Encoder <── gRPC response, message by message <──┘
 //! ```
-//! As in etcd, the gateway is a gRPC client of its own server. So users, quota, metrics, timeouts and limits apply to
-//! it as to any client. A new method of the server needs only a row in [`routes`]; without one it is Unimplemented.
 //!
-//! A unary response is one JSON object with a length. A large one is sent in chunks while it is read. A streaming response
-//! is a line for each message, `{"result":...}`, and perhaps a last one, `{"error":...}`. Of a stream only the current
-//! message is in memory, and of a request no more than [`request::JSON_SIZE_FACTOR`] allows.
+//! As in etcd, the gateway is a gRPC client of the local server. Authentication, quota, metrics, timeouts and limits
+//! therefore apply as they do to any client. A new method needs only a row in [`routes`]; without one it is
+//! Unimplemented.
 //!
-//! `http/websocket.rs` turns WebSockets on these paths into such requests.
+//! A unary response is one JSON object with a content length. A large one is sent in chunks while it is read. A
+//! streaming response has one `{"result":...}` line per message, and may end with an `{"error":...}` line. Only the
+//! current message of a stream is held in memory, and [`request::JSON_SIZE_FACTOR`] bounds the memory of a request.
+//!
+//! `http/websocket.rs` converts WebSockets on these paths into such requests.
 
 mod call_metadata;
 mod departed;
@@ -38,7 +40,7 @@ use etched_net::grpc::{self, Body};
 /// All paths of the gateway begin with this.
 pub const PREFIX: &str = "/v3/";
 
-/// Answers a request for a path that begins with [`PREFIX`].
+/// Handles a request whose path begins with [`PREFIX`].
 pub async fn serve(
     api: Arc<Api>,
     connection: v3rpc::ConnectionRef,
@@ -59,15 +61,15 @@ pub async fn serve(
     }
 }
 
-/// The response to a call whose client seems to have left.
+/// The response to a call whose client appears to have disconnected.
 pub(crate) fn cancelled() -> Response<Body> {
     error::response(&Status::cancelled("context canceled"))
 }
 
-/// Calls the method called `full_name`.
+/// Calls the gRPC method `full_name`.
 ///
 /// # Errors
-/// An error before the server has a message. For a unary method, also the error of the server.
+/// The call fails before the server receives a message. For a unary method, the server's error is returned too.
 async fn call(
     api: Arc<Api>,
     connection: v3rpc::ConnectionRef,
@@ -77,7 +79,7 @@ async fn call(
     let method = *Schema::get().method(full_name).expect("a test holds the routes to the schema");
     let head = call_metadata::CallMetadata::new(request.headers())?;
     let mut origin = connection.origins.anonymous();
-    // The request keeps its memory until it is answered.
+    // The request holds its memory permit until the response is ready.
     let (body, _intake) = if method.client_streams {
         (
             request::read_stream(&api, origin, request.into_body(), method.input),
@@ -89,7 +91,7 @@ async fn call(
         request::read_unary(&api, &mut origin, request.into_body(), method.input, is_queued).await?
     };
     let inner = head.into_request(full_name, grpc::GrpcRequestBody::Gateway(body))?;
-    // etcd's gateway uses a certificate of its own, whose name is ignored.
+    // etcd's gateway connects with a separate certificate, whose common name is ignored.
     let serve =
         |inner| v3rpc::serve(Arc::clone(&api), connection, None, false, origin.waits_since, inner);
     let response = if routes::is_write(full_name) {

@@ -52,7 +52,7 @@ pub(super) async fn read_unary(
     }
     *origin = texts.origin;
     let mut intake = std::mem::take(&mut texts.intake);
-    // The end of the request is still missing, so its client can still stall.
+    // The request body has not ended yet, so the client can still stall.
     let arrival = ReceiveProgress { expected: wire.len() + 1, received: wire.len() };
     std::future::poll_fn(|cx| intake.poll(cx, api, origin, is_queued, arrival)).await?;
     if !texts.body.is_endless() {
@@ -67,7 +67,7 @@ pub(super) async fn read_unary(
     Ok((Box::pin(Once(Some(framed(&wire)))), intake))
 }
 
-/// The messages of a call, as they arrive. The first invalid one ends them, as in etcd.
+/// Returns a stream of the call's messages. As in etcd, the first invalid message ends the stream.
 pub(super) fn read_stream(
     api: &Arc<Api>,
     origin: CallContext,
@@ -156,15 +156,15 @@ impl From<Failure> for Status {
     }
 }
 
-/// Cuts a body into JSON values.
+/// Splits a body into JSON values.
 struct JsonSplitter {
     body: HttpRequestBody,
     api: Arc<Api>,
     origin: CallContext,
-    /// Whether it waits for its memory.
+    /// Whether the request may queue for its memory permit.
     is_queued: bool,
     scanner: Scanner,
-    /// The last received bytes, if they are not read yet.
+    /// The unread part of the latest chunk.
     chunk: Bytes,
     /// The beginning of a value, from earlier chunks.
     buffer: BytesMut,
@@ -199,8 +199,8 @@ impl JsonSplitter {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
                 Some(Err(_)) => {
-                    // A client that closes its side in the middle of a value has left, even if a complete end would let
-                    // the call go on.
+                    // A half-close in the middle of a value counts as a disconnect, although the call would continue
+                    // after a complete body.
                     let gone = Status::cancelled("context canceled");
                     return Poll::Ready(Some(Err(Failure::Fatal(gone))));
                 }
@@ -256,7 +256,7 @@ impl JsonSplitter {
     }
 
     /// Reads the request to its end, as etcd does before it calls the method. Otherwise the connection could not be
-    /// used again.
+    /// reused.
     async fn drain(mut self) {
         while std::future::poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx))
             .await

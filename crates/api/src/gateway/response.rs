@@ -67,7 +67,7 @@ pub(super) async fn streaming(response: Response<Body>, message: MessageId) -> R
     }
 }
 
-/// A success with a message.
+/// Builds a 200 response with a JSON body.
 fn ok_response(body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = StatusCode::OK;
@@ -81,7 +81,7 @@ fn set_type(headers: &mut HeaderMap) {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
 }
 
-/// A body without a length, like that of a stream.
+/// Builds a body without a content length, as a stream has.
 fn chunked(line: Bytes) -> Body {
     let first = (!line.is_empty()).then_some(line);
     Body::Chunks(Box::pin(PrefixedLines { first, lines: None }))
@@ -113,7 +113,7 @@ impl Messages {
         Self { body: response.into_body(), header_status: early }
     }
 
-    /// The next bytes. None at the successful end.
+    /// Returns the next bytes, or None once the call has succeeded.
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         if let Some(status) = self.header_status.take() {
             return Poll::Ready(end_of_stream(status));
@@ -188,8 +188,8 @@ struct Lines {
 }
 
 impl Lines {
-    /// The next line. None at the successful end. HTTP/1 sends each line as a chunk of its own, because some clients
-    /// take a chunk for a message.
+    /// Returns the next line, or None once the call has succeeded. HTTP/1 sends each line as a separate chunk, because
+    /// some clients treat each chunk as a message.
     fn poll_line(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
             if let Some(message) = self.take_message() {

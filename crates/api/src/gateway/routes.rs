@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// How long an endless stream may still send old events to a client that has closed its side.
+/// How long an endless stream may keep sending historical events after its client has half-closed.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The method at `path`, as `package.Service/Method`.
@@ -10,12 +10,12 @@ pub(super) fn method_at(path: &str) -> Option<&'static str> {
     ROUTES.iter().find(|(route, _)| *route == path).map(|(_, method)| *method)
 }
 
-/// How long the response of `path` may still take after its client has closed its side and may have left.
+/// Returns how long the response for `path` may continue after a half-close, which may be a disconnect.
 pub fn half_close_timeout(path: &str) -> Duration {
     match method_at(path) {
         // These streams never end, but the client should still get the old events.
         Some("etcdserverpb.Watch/Watch" | "v3electionpb.Election/Observe") => HISTORY_TIMEOUT,
-        // A client that has left could never release its lock.
+        // A disconnected client could never release its lock.
         Some("v3lockpb.Lock/Lock" | "v3electionpb.Election/Campaign") => Duration::ZERO,
         _ => Duration::MAX,
     }
@@ -27,7 +27,7 @@ pub(super) fn is_write(method: &str) -> bool {
     !NON_WRITES.contains(&name)
 }
 
-/// The methods that do no harm if they run after their client has left. MoveLeader has to outlast a change of the leader.
+/// Methods that are harmless if they run after their client has disconnected. MoveLeader must survive a leader change.
 const NON_WRITES: &[&str] = &[
     "Range",
     "Watch",

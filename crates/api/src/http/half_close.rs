@@ -1,8 +1,8 @@
-//! Answers HTTP/1 clients that close their side of the connection after a request, as `nc -N` does.
+//! Supports HTTP/1 clients that half-close the connection after a request, as `nc -N` does.
 //!
-//! The HTTP library drops the response when the client has closed its side. So [`Reader`], which is between the library
-//! and the socket, hides that end until the request has its whole response. If the client may really have left, in the
-//! middle of its request or of an endless response, it hides the end for a short time only.
+//! hyper drops the response when it reads EOF. [`Reader`] sits between hyper and the socket, and hides the EOF until
+//! the whole response is sent. The client may really have disconnected if its request is incomplete or the response is
+//! endless. In those cases the EOF is hidden only briefly.
 
 use std::io;
 use std::pin::Pin;
@@ -42,7 +42,7 @@ struct State {
 }
 
 impl HalfCloseState {
-    /// Called for each request, before the library reads on.
+    /// Registers a new request. Must be called before hyper reads any further.
     pub fn begin(&self) -> PendingResponse {
         let mut state = self.0.lock();
         state.number += 1;
@@ -143,7 +143,7 @@ impl ChunkSource for GuardedBody {
     }
 }
 
-/// A socket that hides its end while a response is pending.
+/// A socket that hides EOF while a response is pending.
 pub struct Reader<S> {
     stream: S,
     half_close: HalfCloseState,

@@ -18,7 +18,7 @@ pub(super) fn is_check(path: &str) -> bool {
     split(path).is_some()
 }
 
-/// Endpoint and, if given, the one check.
+/// Splits a path into the endpoint, its checks, and the single check that the path names, if any.
 fn split(path: &str) -> Option<(&'static str, &'static [&'static str], Option<&'static str>)> {
     for (endpoint, checks) in [("livez", LIVEZ), ("readyz", READYZ)] {
         let Some(rest) = path.strip_prefix('/').and_then(|p| p.strip_prefix(endpoint)) else {
@@ -99,14 +99,15 @@ pub(super) async fn check(member: &MemberState, path: &str, query: Option<&str>)
     text(StatusCode::OK, lines + "ok\n")
 }
 
-/// The port for metrics is open before a new member accepts clients.
+/// Waits for the member to be published. The metrics port opens before a new member accepts clients.
 async fn check_published(member: &MemberState) -> Result<(), String> {
     let waited =
         tokio::time::timeout(member.config.request_timeout(), member.lifecycle.published());
     waited.await.map_err(|_| "the member is not published yet".to_owned())
 }
 
-/// etcd's reads hang with its writes. Those of etched go on while no disk syncs, so a read alone proves too little.
+/// In etcd, reads hang when writes do. In etched, reads keep working while fsync stalls, so a read alone does not prove
+/// health.
 async fn check_reads_and_writes(member: &MemberState) -> Result<(), String> {
     let phase = member.lifecycle.phase();
     if phase.has(Impairment::Stalled) && member.leader() != 0 {

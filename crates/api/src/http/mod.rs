@@ -35,12 +35,12 @@ use etched_net::pprof;
 pub use request_body::{HttpRequestBody, discard_body};
 pub use websocket::{Upgraded, WebSocketCall};
 
-/// Most bytes in the headers of an HTTP/1 request, as in Go.
+/// Maximum size of the headers of an HTTP/1 request, as in Go.
 pub const HEAD_BYTES_MAX: usize = (1 << 20) + (4 << 10);
 /// How often a call checks for a leader after its client has closed its side. Local reads end before the first check.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The kind of a port, which decides about its paths.
+/// The kind of a port, which determines the paths that it serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortKind {
     /// Clients: everything.
@@ -70,7 +70,7 @@ pub struct RequestContext {
     pub upgraded: Upgraded,
 }
 
-/// Answers one request.
+/// Handles one request.
 pub async fn serve(
     api: Arc<Api>,
     connection: v3rpc::ConnectionRef,
@@ -126,8 +126,8 @@ async fn serve_http1(
     response.map(|body| answering.until_sent(body))
 }
 
-/// Ends when the client has closed its side, and its call would wait for a leader. That client has probably timed out and
-/// gone to another member. The gateway drops writes sooner, see `gateway/departed.rs`.
+/// Completes when the client has half-closed and its call would have to wait for a leader. Such a client has probably
+/// timed out and failed over to another member. The gateway drops writes sooner; see `gateway/departed.rs`.
 async fn until_abandoned(member: &MemberState, answering: &PendingResponse) {
     answering.client_closed().await;
     loop {
@@ -258,7 +258,7 @@ fn ignores_common_name(member: &MemberState, request: &Request<HttpRequestBody>)
     is_gateways && member.config.grpc_gateway && member.auth.is_enabled()
 }
 
-/// Answers the paths that only the client port has: the gateway, if it is enabled.
+/// Routes a request on the client port, the only port that serves the gateway (if enabled).
 async fn route_client(
     api: &Arc<Api>,
     connection: v3rpc::ConnectionRef,
@@ -285,7 +285,7 @@ async fn route_client(
     route_without_body(api, PortKind::Client, request).await
 }
 
-/// Answers the paths that do not need the request's body.
+/// Serves the paths that do not need the request body.
 async fn route_without_body(
     api: &Arc<Api>,
     port: PortKind,
@@ -303,7 +303,7 @@ fn redirect_to_clean_path(request: &Request<HttpRequestBody>) -> Option<Response
     clean_path::cleaned(request.uri().path()).map(|path| redirect(request, &path))
 }
 
-/// Answers a plain HTTP path. Add a new path here. Without `if client`, the metrics port has it too.
+/// Routes a plain HTTP request. Add new paths here. A path without `if client` is also served on the metrics port.
 async fn route(
     api: &Arc<Api>,
     port: PortKind,

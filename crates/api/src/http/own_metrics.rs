@@ -103,7 +103,7 @@ fn clients(text: &mut String, api: &Api) {
     family(text, "client_pending_events", "gauge", help, pending);
 }
 
-/// Lines with their labels and values. Without any, the metric is left out.
+/// Writes a metric family from pairs of labels and values. A family without samples is omitted.
 fn family(
     text: &mut String,
     name: &str,

@@ -1,4 +1,4 @@
-//! Answers requests of other members at `--listen-peer-urls`, except for raft messages.
+//! Handles requests from peers on `--listen-peer-urls`, except for raft messages.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,10 +30,10 @@ use super::responses::{get_only, json, redirect_to_directory, reject_non_get, ve
 use etched_net::grpc::Body;
 use etched_net::plain::{set_content_type, text};
 
-/// Most bytes in the body of a request, as in etcd.
+/// Maximum size of a request body, as in etcd.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// Answers one request of a member at `remote`. Raft messages go to the transport.
+/// Handles one request from the peer at `remote`. Raft messages go to the transport.
 pub(super) async fn serve(
     member: &Arc<MemberState>,
     remote: Option<SocketAddr>,
@@ -154,9 +154,9 @@ async fn renew(member: &MemberState, body: Bytes) -> Response<Body> {
     }
 }
 
-/// Waits until this member has applied all committed entries and is still the leader, because the other member may have
-/// applied more than this one. That takes a round trip or two and a sync, so a leader waits as long as for any read. A
-/// member that does not lead gives up after an election timeout, so that the other one asks the new leader.
+/// Waits until this member has applied all committed entries and is still the leader, because the peer may have applied
+/// more. That takes one or two round trips and an fsync, so a leader waits as long as for any read. A non-leader gives
+/// up after an election timeout, so that the peer retries at the new leader.
 async fn reject_unless_caught_up(member: &MemberState) -> Option<Response<Body>> {
     let mut read = std::pin::pin!(member.wait_for_linearizable_read());
     let is_applied = loop {
@@ -169,7 +169,7 @@ async fn reject_unless_caught_up(member: &MemberState) -> Option<Response<Body>>
     (!is_applied).then(|| text(StatusCode::REQUEST_TIMEOUT, NOT_APPLIED))
 }
 
-/// Tells a member that lags whether its copy of a user's rights is current.
+/// Tells a lagging peer whether its copy of a user's permissions is current.
 async fn compare_rights(member: &MemberState, request: Request<Incoming>) -> Response<Body> {
     let request = match read_body(request).await.map(rights::RightsRequest::decode) {
         Ok(Ok(request)) => request,
@@ -190,7 +190,7 @@ async fn time_to_live(member: &Arc<MemberState>, body: Bytes) -> Response<Body> 
     if let Some(late) = reject_unless_caught_up(member).await {
         return late;
     }
-    // This thread sends heartbeats, so it does not wait for the lessor or copy the keys of a large lease.
+    // This thread sends heartbeats, so it must not block on the lessor or copy the keys of a large lease.
     let member = Arc::clone(member);
     let response =
         blocking::run(IfRefused::RunHere, move || local_time_to_live(&member, &request)).await;
@@ -269,7 +269,7 @@ async fn promote_as(
     promote::for_client(member, id, token).await
 }
 
-/// The revision in a request for a hash. 0 is the current one, and also counts if there is none.
+/// Parses the revision of a hash request. The default is 0, which means the current revision.
 fn requested_revision(body: &[u8]) -> Option<i64> {
     let asked: Option<Map<String, Value>> = serde_json::from_slice(body).ok()?;
     asked

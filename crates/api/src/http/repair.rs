@@ -1,4 +1,4 @@
-//! Answers the requests of [`etched_member::repair::evidence::protocol`] at the peer port.
+//! Handles the requests of [`etched_member::repair::evidence::protocol`] on the peer port.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use super::responses::json;
 use etched_net::grpc::{Body, ChunkSource};
 use etched_net::plain::text;
 
-/// Answers a POST to `path` that has come from this address.
+/// Handles a POST to `path` from the address `from`.
 pub(super) async fn serve(
     member: &Arc<MemberState>,
     from: Option<SocketAddr>,

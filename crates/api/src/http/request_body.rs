@@ -15,9 +15,9 @@ use crate::http::half_close::BodyCompletion;
 use etched_net::grpc::Body as ResponseBody;
 use etched_net::http2::RequestBody;
 
-/// Most bytes of an unused body that are read.
+/// Maximum number of bytes drained from an unused body.
 pub(super) const DRAIN_BYTES_MAX: usize = 256 << 10;
-/// How long that may take.
+/// Time limit for draining an unused body.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The body of a request.
@@ -123,7 +123,7 @@ pub fn discard_body(
     request: Request<HttpRequestBody>,
     response: Response<ResponseBody>,
 ) -> Response<ResponseBody> {
-    // With `Expect`, the client sends the body only after a 100 answer, which it does not get.
+    // With `Expect`, the client sends the body only after `100 Continue`, which is not sent here.
     if !request.headers().contains_key(EXPECT) {
         request.into_body().drain_in_background();
     }

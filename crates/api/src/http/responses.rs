@@ -1,4 +1,4 @@
-//! Answers of plain HTTP as Go's library makes them.
+//! Plain HTTP responses that match those of Go's standard library.
 
 use etched_member::state::member::MemberState;
 use http::header::{ALLOW, HeaderValue, LOCATION};
@@ -27,7 +27,7 @@ pub(super) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
         set_content_type(&mut response, "text/html; charset=utf-8");
     }
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    // A query may have bytes that a header cannot have.
+    // A query may contain bytes that are invalid in a header.
     let location = HeaderValue::from_bytes(location.as_bytes());
     let location = location.or_else(|_| HeaderValue::from_bytes(path.as_bytes()));
     let location = location.unwrap_or(HeaderValue::from_static("/"));

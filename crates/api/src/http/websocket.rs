@@ -43,7 +43,7 @@ use etched_net::plain::text;
 
 /// A server hashes the client's key and this text (RFC 6455).
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// Bytes of a client's message above those of the largest gRPC message in base64, for names and white space.
+/// Allowance for field names and white space in a client's message, on top of the largest gRPC message in base64.
 const MESSAGE_EXTRA: usize = 64 << 10;
 /// Size of the read buffer of an idle connection.
 const READ_BUFFER: usize = 4 << 10;
@@ -70,7 +70,7 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     values.flat_map(|value| value.split(',')).any(|have| have.trim().eq_ignore_ascii_case(token))
 }
 
-/// Accepts a WebSocket and puts its call into `upgraded`, or refuses a wrong request.
+/// Accepts a WebSocket upgrade and stores its call in `upgraded`, or rejects an invalid request.
 pub(super) fn accept_upgrade(
     api: &Arc<Api>,
     connection: v3rpc::ConnectionRef,
@@ -116,7 +116,8 @@ fn refused(status: StatusCode) -> Response<Body> {
     response
 }
 
-/// A browser cannot set `Authorization`: it names the token as the protocol `Bearer, TOKEN`, or has it in a cookie.
+/// Extracts the token. A browser cannot set `Authorization`, so it sends the token as the subprotocol `Bearer, TOKEN`
+/// or in a cookie.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let cookies = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
     let mut pairs = cookies.flat_map(|value| value.split(';')).filter_map(|pair| {
@@ -172,7 +173,8 @@ impl WebSocketCall {
                 sent?;
                 let close = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
                 let _ = out.send(Message::Close(Some(close))).await;
-                // Reads on until the client has read everything. Otherwise its next message would reset the connection.
+                // Keep reading until the client has received everything. Otherwise its next message would reset the
+                // connection.
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, receiving).await;
             }
         }

@@ -1,7 +1,7 @@
-//! Tells a call of the JSON gateway whether its client has closed its side of the connection.
+//! Tells a JSON gateway call whether its client has half-closed the connection.
 //!
-//! Such a client may wait for the response, or may have left. So its call goes on unless it is a delayed write, and must not
-//! begin a second attempt.
+//! Such a client may be waiting for the response, or may have disconnected. The call therefore continues unless it is a
+//! delayed write, but it must not retry.
 
 tokio::task_local! {
     static CHECK: Box<dyn Fn() -> bool + Send>;

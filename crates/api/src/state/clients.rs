@@ -11,8 +11,8 @@ use std::sync::{Arc, Weak};
 use etched_watch::{Backlog, Stream};
 use parking_lot::Mutex;
 
-/// Clients that are counted at a time. When there are more, those without a connection are forgotten. If all have one, a
-/// new client counts as `other`.
+/// Maximum number of clients that are tracked. At the limit, clients without a connection are evicted. If all are
+/// connected, a new client is counted as `other`.
 const CLIENTS_MAX: usize = 200;
 
 /// The counters of one client.
@@ -24,18 +24,18 @@ struct Counters {
     requests: AtomicU64,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
-    /// Its watch streams. Closed ones are removed before the list grows.
+    /// The client's watch streams. Closed streams are removed before the list grows.
     streams: Mutex<Vec<Weak<Stream>>>,
 }
 
-/// What one client has caused.
+/// The load caused by one client.
 #[derive(Debug)]
 pub(crate) struct ClientLoad {
     pub(crate) client: String,
     pub(crate) requests: u64,
     pub(crate) received_bytes: u64,
     pub(crate) sent_bytes: u64,
-    /// Of all its watch streams together. None if it has no stream.
+    /// The combined backlog of the client's watch streams, or None if it has none.
     pub(crate) backlog: Option<Backlog>,
 }
 
@@ -86,7 +86,7 @@ impl ClientCounters {
 #[derive(Debug, Default)]
 pub struct Clients {
     by_address: Mutex<BTreeMap<IpAddr, ClientCounters>>,
-    /// Of clients beyond the limit, and of those at unix sockets.
+    /// Shared by clients beyond the limit and clients on unix sockets.
     other: ClientCounters,
 }
 

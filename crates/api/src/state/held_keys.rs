@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Keys that calls use, or that are being deleted. Their number is limited by the number of these calls, and of
-/// deletions that are not applied yet.
+/// Keys that are in use by calls or are being deleted. The number of keys is bounded by the number of calls and pending
+/// deletions.
 #[derive(Default)]
 pub struct HeldKeys {
     keys: Mutex<HashMap<Bytes, Key>>,
@@ -41,9 +41,9 @@ pub(crate) struct LastPut {
 struct Key {
     /// Number of calls that have entered and not left.
     calls: usize,
-    /// Zeros if none of them has put the key.
+    /// All zeros if no call has put the key.
     last_put: LastPut,
-    /// Highest create revision that one of them keeps, or 0.
+    /// The highest create revision that a call has asked to keep, or 0.
     kept: i64,
     /// When the last call has left, if the key is being deleted.
     abandoned_at: Option<Instant>,
@@ -105,8 +105,8 @@ impl HeldKeys {
         }
     }
 
-    /// Called when a call leaves. If it was the last one and none keeps the key, returns the revisions of the key
-    /// that it has to delete. After that it must call [`Self::finish_deletion`].
+    /// Unregisters a call. If it was the last one and no call has kept the key, returns the revisions of the key to
+    /// delete. The caller must then call [`Self::finish_deletion`].
     pub(crate) fn leave(&self, key: &Bytes) -> Option<LastPut> {
         let mut keys = self.keys.lock();
         let state = keys.get_mut(key)?;
@@ -135,7 +135,7 @@ impl HeldKeys {
         self.keys.lock().iter().filter_map(pending).collect()
     }
 
-    /// Called when the deletion is applied or has failed for good.
+    /// Called when the deletion is applied or has failed permanently.
     pub(crate) fn finish_deletion(&self, key: &Bytes) {
         self.keys.lock().remove(key);
         self.free.notify_waiters();

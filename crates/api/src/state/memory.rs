@@ -1,16 +1,16 @@
-//! The memory that a member has for requests and answers. A [`MemoryPermit`] is the only kind of permit for it.
+//! A member's memory budget for requests and responses. All of it is reserved through [`MemoryPermit`].
 //!
-//! The rule: a request never waits for something that only the client of another stream, or a quorum that it does not
-//! need, can release. So there are three kinds of pools:
+//! A request must never wait for memory that only another stream's client can release. Nor may it wait for memory held
+//! up by a quorum that the request does not need. There are therefore three kinds of pools:
 //!
 //! | pool | who waits for it | what its holders wait for |
 //! | --- | --- | --- |
-//! | `unqueued`, `unsent` | nobody | anything |
-//! | `reads` | reads | the disk; their client, until the share [is due](MemoryPermit::must_release) |
+//! | `unqueued`, `unsent` | no request | anything |
+//! | `reads` | reads | the disk; their client, until the permit [must be released](MemoryPermit::must_release) |
 //! | `write_requests`, `write_responses` | requests that need a quorum | the same, and the quorum |
 //!
-//! A request acquires permits in the order `write_requests`, `write_responses`, `reads`, and never waits for a pool of
-//! which it holds a permit.
+//! A request acquires permits in the order `write_requests`, `write_responses`, `reads`. It never waits for a pool from
+//! which it already holds a permit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Memory {
-    /// The memory limit that the pools are parts of.
+    /// The memory limit from which the pool sizes are derived.
     pub(crate) limit: Option<usize>,
     /// See [`Budgets::hard_limit`].
     pub(crate) hard_limit: Option<usize>,
@@ -44,15 +44,15 @@ pub(crate) struct Memory {
     pub(crate) write_requests: MemoryPool,
     /// All other requests.
     pub(crate) unqueued: MemoryPool,
-    /// Answers that are sent in chunks.
+    /// Responses that are sent in chunks.
     pub(crate) reads: MemoryPool,
     /// Chunked responses to requests that need a quorum after they have acquired their permit.
     pub(crate) write_responses: MemoryPool,
-    /// Answers that a connection gets in one piece, which is faster. They cannot be taken back.
+    /// Responses that are handed to the connection whole, which is faster. Their memory cannot be reclaimed.
     pub(crate) unsent: MemoryPool,
     /// Bytes that all watch streams divide among themselves.
     pub(crate) events: usize,
-    /// Has a reference for each response that is sent in chunks.
+    /// The reference count tracks the number of chunked responses in flight.
     pub(crate) senders: Arc<()>,
 }
 
@@ -85,12 +85,12 @@ impl Memory {
         self.limit.map(|limit| SpillLimits { outboxes, budget: outboxes.max(limit / 16) })
     }
 
-    /// Bytes of the largest response that a caller may get in one piece now.
+    /// Returns the size of the largest response that `caller` may currently be sent without chunking.
     pub(crate) fn unchunked_bytes_max(&self, caller: CallerId) -> usize {
         self.unsent.capacity_for(caller).clamp(SMALL_BYTES, LARGE_BYTES)
     }
 
-    /// Counts a response in one piece until the connection has written it.
+    /// Charges an unchunked response to the budget until the connection has written it.
     pub(crate) fn count_unsent(&self, caller: CallerId, data: Bytes) -> Bytes {
         if data.len() <= SMALL_BYTES {
             return data;
@@ -141,8 +141,8 @@ impl MemoryPool {
         Self { bytes, semaphore: FairSemaphore::new(MemoryPolicy(bytes)) }
     }
 
-    /// The most bytes that one permit counts for. So only one oversized permit exists at a time, and small ones still
-    /// fit.
+    /// Maximum number of bytes charged for one permit. Only one oversized permit fits at a time, and small permits
+    /// still fit beside it.
     pub(crate) const fn permit_bytes_max(&self) -> usize {
         self.bytes - self.bytes / 5
     }
@@ -162,7 +162,7 @@ impl MemoryPool {
         self.semaphore.has_too_many_waiters(caller, most)
     }
 
-    /// Waits for a share.
+    /// Waits for a permit.
     pub(crate) fn acquire(
         &self,
         caller: CallerId,

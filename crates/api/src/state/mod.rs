@@ -26,7 +26,7 @@ pub use held_keys::HeldKeys;
 use memory::Memory;
 use progress_budget::ProgressBudget;
 
-/// Most snapshots that are made at the same time, because each has a thread. Further ones wait until their deadline.
+/// Maximum number of concurrent snapshots, each of which uses a thread. Further calls wait until their deadline.
 pub(super) const SNAPSHOTS_MAX: usize = 8;
 
 /// The state of the services, and the member behind them.
@@ -38,7 +38,7 @@ pub struct Api {
     pub(super) watch_streams: AtomicUsize,
     /// Limits the progress notifications that no client has requested.
     pub(super) progress_budget: ProgressBudget,
-    /// The memory for requests and answers.
+    /// The memory budget for requests and responses.
     pub(super) memory: Memory,
     pub(super) spill: SpillFile,
     /// Keys that calls of Lock and Campaign use.
@@ -52,9 +52,9 @@ pub struct Api {
     pub methods: MethodCounters,
     /// Counters of each client.
     pub clients: Clients,
-    /// Each client connection has a receiver, while a stop would wait for it.
+    /// Each client connection holds a receiver for as long as shutdown should wait for it.
     pub draining: tokio::sync::watch::Sender<()>,
-    /// Each call of Lock has a receiver.
+    /// Each Lock call holds a receiver.
     pub locking: tokio::sync::watch::Sender<()>,
     certificate_expiries: Box<CertificateExpiries>,
 }
@@ -67,7 +67,7 @@ pub struct Certificates {
     pub own: Option<i64>,
     /// Kind, name and expiry of other certificates. The names have no characters that a label must escape.
     pub others: Vec<(&'static str, String, i64)>,
-    /// Whether a file has changed and is not used.
+    /// Whether a certificate file has changed but was rejected.
     pub has_refused_files: bool,
 }
 

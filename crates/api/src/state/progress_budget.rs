@@ -1,8 +1,8 @@
-//! Limits the rate of a member's unrequested progress notifications.
+//! Rate-limits a member's unrequested progress notifications.
 //!
-//! This is a token bucket whose unit is time. Each notification takes some of it, and so does each new revision of the
-//! store. So a quiet member sends up to 250 notifications a second, and a member with more than 667 writes a second sends
-//! none: there they would be outdated at once, and the store and its clients need their CPU for the writes.
+//! This is a token bucket whose unit is time. Each notification and each new store revision consumes tokens. A quiet
+//! member sends up to 250 notifications per second, and a member with more than 667 writes per second sends none. At
+//! that rate notifications would be stale immediately, and the store and its clients need the CPU for writes.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(crate) struct ProgressBudget(Mutex<Option<Balance>>);
 struct Balance {
     at: Instant,
     revision: i64,
-    /// What the bucket lacks to be full. Above [`CREDIT_MAX`], notifications have to wait.
+    /// The consumed part of the bucket. Above [`CREDIT_MAX`], notifications must wait.
     used: Duration,
 }
 

@@ -38,9 +38,9 @@ pub use services::concurrency::resume_cleanups;
 pub use services::prefetch::BLOCKING_THREADS;
 use services::{health, kv, lease, range_stream, renewals, snapshot, watch};
 
-/// Answers one gRPC request. The headers are read before the future is made, so that the future has only the body.
-/// `common_name` is the one of the client's certificate, if clients must have certificates. `waits_since` is set
-/// if the request has waited in the JSON gateway.
+/// Handles one gRPC request. The headers are read before the future is created, so that the future holds only the body.
+/// `common_name` comes from the client's certificate, if client certificates are required. `waits_since` is set if the
+/// request has already waited in the JSON gateway.
 pub fn serve(
     api: Arc<Api>,
     connection: ConnectionRef,
@@ -78,7 +78,7 @@ pub fn serve(
             let call =
                 Call { api, connection, origin, method, encoding, deadline, guard: ending, client };
             let member = &call.api.member;
-            // etcd has no clients before it is published, and Go's client gives a watch up after "no leader".
+            // etcd accepts no clients before it is published, and the Go client abandons a watch after "no leader".
             let lacks_leader = wants_leader
                 && member.leader() == 0
                 && (client != Client::Go || member.lifecycle.is_published());
@@ -124,7 +124,7 @@ fn dispatch_with_credentials(
             let is_redirected = tokio::select! {
                 biased;
                 () = call.api.member.catch_up_with_token(&credentials) => false,
-                // The token comes from another member, so the client has a choice.
+                // The token was issued by another member, so the client has another endpoint to try.
                 () = redirect::until_unfit(&call) => true,
             };
             if is_redirected {

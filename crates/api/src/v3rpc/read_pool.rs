@@ -18,7 +18,7 @@ use crate::admission::{
 
 /// The read pool has at least this many threads.
 const READ_THREADS: usize = 4;
-/// Beyond that, it has at most one for this many bytes of the memory limit.
+/// Beyond the minimum, the pool has at most one thread per this many bytes of the memory limit.
 const LIMIT_PER_THREAD: usize = 128 << 20;
 /// The cost of one microsecond of thread time, in bytes.
 const MICROSECOND_COST: usize = 256;
@@ -34,14 +34,14 @@ thread_local! {
 pub struct ReadThreads(Vec<Arc<Pool>>);
 
 impl ReadThreads {
-    /// As many threads as the cores and the memory limit allow.
+    /// Creates as many threads as the core count and the memory limit allow.
     pub fn new(memory_limit: Option<usize>) -> Self {
         let count =
             etched_system::cores().min(memory_limit.unwrap_or(usize::MAX) / LIMIT_PER_THREAD);
         Self((0..count.max(READ_THREADS)).map(|_| Pool::new("read", 1)).collect())
     }
 
-    /// To be called once.
+    /// Creates the pool. Must be called only once.
     pub fn pool(&self) -> ReadPool {
         let threads = self.0.iter().map(|thread| (Arc::clone(thread), Arc::new(Semaphore::new(1))));
         ReadPool {
@@ -81,8 +81,8 @@ impl ReadPool {
 
 struct ReadPoolPolicy {
     all: usize,
-    /// A caller gets a further thread only while fewer than this many are busy. So some stay for other callers, and long
-    /// reads do not take the cores from short requests.
+    /// A caller gets an additional thread only while fewer than this many are busy. This reserves threads for other
+    /// callers, and keeps long reads from taking all cores from short requests.
     shared: usize,
 }
 

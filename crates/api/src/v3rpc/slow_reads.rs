@@ -1,7 +1,7 @@
-//! Notices that the store's file is slow to read.
+//! Detects when the database file is slow to read.
 //!
-//! Small reads run on the network thread, where they delay its other requests, such as renewals of leases. After a slow
-//! one, they run on the read pool for a while.
+//! Small reads run on the network thread, where they delay other requests such as lease renewals. After a slow read,
+//! they run on the read pool for a while.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl SlowReads {
         self.record_between(started, Instant::now());
     }
 
-    /// As [`Self::record`]. If the page cache is cold, one usual read of a disk counts as slow.
+    /// Like [`Self::record`], but while the page cache is cold, a single ordinary disk read counts as slow.
     pub(super) fn record_with_cache(&self, started: Instant, is_cold: impl FnOnce() -> bool) {
         let ended = Instant::now();
         if ended - started >= COLD_THRESHOLD && is_cold() {

@@ -1,12 +1,13 @@
-//! Finds memory for a request while it arrives, and keeps it until the request is answered.
+//! Reserves memory for a request while it arrives, and holds the reservation until the response is ready.
 //!
 //! ```text
-//! large Put or Txn ──waits unread, in turn──> share for its announced length
+//! large Put or Txn ──waits unread, in turn──> permit for its announced length
 //!                                               │ its client stalls, and others wait
-//! any other request ────────────────────────────┴──> share for the received bytes, or `too many requests`
+//! any other request ────────────────────────────┴──> permit for the received bytes, or `too many requests`
 //! ```
-//! The second kind of permit comes from a pool without a queue. So a client that stalls in the middle of a request
-//! blocks nobody.
+//!
+//! The second kind of permit comes from a pool without a queue, so a client that stalls mid-request blocks no other
+//! client.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -29,7 +30,7 @@ const UNQUEUED_BYTES_MAX: usize = 128 << 10;
 const STALL_TICKS: u32 = 10;
 /// It has also stalled if its request takes longer than this.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_secs(60);
-/// This many of the largest messages always fit. In JSON, one message may need eight of them.
+/// The pool always fits this many messages of the maximum size. One JSON message may need eight times that size.
 const MESSAGES_MIN: usize = 10;
 
 /// The memory of one request. A small one allocates nothing here.
@@ -50,12 +51,12 @@ struct Admitted {
     timer: Pin<Box<Sleep>>,
 }
 
-/// Whether large requests of a method wait for their memory.
+/// Whether large requests of this method queue for a memory permit.
 pub(crate) const fn is_queued(method: Method) -> bool {
     matches!(method, Method::Put | Method::Txn)
 }
 
-/// The next message of a stream. It has its memory only while it arrives.
+/// Reads the next message of a stream. Memory is reserved only while the message is arriving.
 pub(crate) async fn next(
     api: &Api,
     mut origin: CallContext,
@@ -147,7 +148,8 @@ impl State {
 }
 
 impl Admitted {
-    /// Whether a slow sender holds others up, and its whole request fits into the other pool. So it is never refused.
+    /// Whether a slow sender is blocking other requests and its whole request fits into the unqueued pool. The move
+    /// therefore never causes a rejection.
     fn can_move_to_unqueued(&self, api: &Api, arrival: ReceiveProgress) -> bool {
         self.ticks >= STALL_TICKS
             && arrival.received < arrival.expected

@@ -37,17 +37,17 @@ pub(super) mod traced;
 
 use redirect::{Client, Redirects};
 
-/// Answers up to this size are compressed on the network thread.
+/// Responses up to this size are compressed on the network thread.
 const GZIP_INLINE_BYTES: usize = 64 << 10;
 
-/// The future of a response. It is boxed with its own size. Otherwise each call would have a future as large as that of
-/// the largest method, and it would be moved several times.
+/// A boxed response future, allocated at its exact size. Otherwise every call would need a future as large as the
+/// largest method's, and would move it several times.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>>>>;
 
 /// The data of a connection that its calls share.
 pub type ConnectionRef = Rc<ConnectionInfo>;
 
-/// The client and the end of a connection.
+/// The addresses, counters and shutdown state of a connection.
 pub struct ConnectionInfo {
     /// The local address, if requests are traced. None for a unix socket.
     pub local: Option<SocketAddr>,
@@ -99,7 +99,7 @@ impl Call {
         self
     }
 
-    /// Runs a unary method: reads the one message, calls the handler, answers.
+    /// Runs a unary method: reads the message, calls the handler, and returns its response.
     pub(super) fn unary<M, F>(
         self,
         request: Request<GrpcRequestBody>,
@@ -140,7 +140,8 @@ impl Call {
     where
         F: Future<Output = Result<Framed, Status>>,
     {
-        // The message uses the memory budget until it is answered, because it waits for its turn and for apply.
+        // The message stays charged to the memory budget until the response is ready, because it waits for admission
+        // and for apply.
         let (body, origin, _intake) = self.read_unary_body(reader).await?;
         if redirect::applies(self) {
             // Boxed, because the future of a call should be small.
@@ -169,7 +170,7 @@ impl Call {
         on_read_pool(self.origin.caller, move || message.gzip()).await
     }
 
-    /// A client that is refused for lack of space must find the alarm.
+    /// Waits for the NOSPACE alarm, so that a client rejected for lack of space can see it.
     async fn refuse_after_alarm(&self, status: Status) -> Result<Framed, Status> {
         if status.message() == Error::NoSpace.status().1 {
             self.api.member.wait_for_nospace_alarm().await;
@@ -226,7 +227,7 @@ impl Call {
         Ok(message)
     }
 
-    /// Reads the message of a unary call. The origin says whether it has waited for its memory.
+    /// Reads the message of a unary call. The returned context records whether the call has waited for memory.
     async fn read_unary_body(
         &self,
         mut reader: MessageReader,

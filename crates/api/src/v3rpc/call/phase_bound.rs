@@ -1,4 +1,4 @@
-//! Ends a stream when the phase of the member demands it, so that the client tries another member.
+//! Ends a stream when the member enters a given phase, so that the client tries another member.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

@@ -34,22 +34,22 @@ use tonic::Status;
 
 use super::{Call, ResponseFuture, stopped};
 
-/// The delay of a refusal. Go's client gives a call up after 100 attempts, and these must outlast an election.
+/// How long a rejection is delayed. The Go client gives up after 100 attempts, which together must outlast an election.
 const HOLD: Duration = Duration::from_millis(100);
-/// An unfit member with the gate delays each HTTP/2 handshake. This is longer than the pause of Go's client between two
-/// streams of renewals, and well below etcdctl's dial timeout.
+/// How long an unfit member delays each HTTP/2 handshake when the feature gate is enabled. This exceeds the Go client's
+/// pause between two keep-alive streams, and is well below etcdctl's dial timeout.
 const HANDSHAKE_DELAY: Duration = Duration::from_millis(750);
 
-/// What the sender of a call does after a refusal.
+/// The kind of client, which determines how it reacts to a rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::v3rpc) enum Client {
-    /// It repeats the call at its next endpoint.
+    /// The Go client, which retries the call at its next endpoint.
     Go,
-    /// The gRPC proxy avoids this member.
+    /// A probe from the gRPC proxy, which then avoids this member.
     Probe,
-    /// It uses JSON, and is never refused.
+    /// A client of the JSON gateway, which is never redirected.
     Gateway,
-    /// It may give up. Only gRPC itself repeats its call, once, if the stream was refused.
+    /// Any other client, which may give up. Only gRPC itself retries, once, and only if the stream was refused.
     Other,
 }
 
@@ -77,7 +77,8 @@ pub struct Redirects {
 }
 
 impl Redirects {
-    /// With the gate, lets a new connection to an unfit member become ready later than those to the other members.
+    /// If the feature gate is enabled, delays a new connection to an unfit member, so that connections to other members
+    /// become ready first.
     pub async fn delay_handshake(member: &MemberState) {
         if member.lifecycle.phase().is_unfit() && member.config.has(Gate::RedirectClients) {
             let _ = timeout(HANDSHAKE_DELAY, member.lifecycle.wait_for(|it| !it.is_unfit())).await;
@@ -111,7 +112,7 @@ impl Redirects {
     }
 }
 
-/// Whether this member would rather not serve `call` now.
+/// Whether `call` may have to be redirected or delayed in the member's current phase.
 pub(super) fn applies(call: &Call) -> bool {
     let phase = call.api.member.lifecycle.phase();
     match call.client {
@@ -120,10 +121,10 @@ pub(super) fn applies(call: &Call) -> bool {
     }
 }
 
-/// Whether the gate sends `call` elsewhere in this phase, unless the member can answer it alone.
+/// Whether the feature gate redirects `call` in this phase, unless the member can serve it locally.
 fn is_redirected(call: &Call, phase: Phase) -> bool {
     let is_unfit = match call.method {
-        // Go's client gives these streams up after a refusal.
+        // The Go client does not retry these streams after a rejection.
         Method::RangeStream | Method::Observe | Method::Snapshot => false,
         Method::Watch => misses_events(call)(phase),
         // Renewals need no disk.
@@ -143,7 +144,7 @@ fn misses_events(call: &Call) -> fn(Phase) -> bool {
     if call.guard.requires_leader { lags } else { |phase| lags(phase) || phase.lacks_quorum() }
 }
 
-/// Ends when a call that waits for this member to apply the entry of its token should go elsewhere.
+/// Completes when a call that is waiting for its token's entry to be applied should be redirected.
 pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
     let member = &call.api.member;
     let is_repeated = call.client == Client::Go
@@ -155,9 +156,10 @@ pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
 
 /// Helps the client of a call that has failed with `status` to reach another member.
 ///
-/// Go's client logs in before each stream. With two endpoints, the login would always end at the other member, and the
-/// stream at this one. gRPC repeats a refused stream without a login, but not a stream of renewals. That one gets
-/// elsewhere only while this member has no ready connection.
+/// The Go client authenticates before each stream. With two endpoints, authentication would always land on the other
+/// member, and the stream on this one. gRPC retries a refused stream without authenticating again, except for a
+/// keep-alive stream. A keep-alive stream reaches another member only while the client has no ready connection to this
+/// one.
 pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<Body>) {
     use Method::{LeaseKeepAlive, Observe, RangeStream, Watch};
     let member = &call.api.member;
@@ -176,7 +178,7 @@ pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<B
     }
 }
 
-/// Decides on a call with one request message, for which [`applies`] holds.
+/// Admits, delays or redirects a call with a single request message, for which [`applies`] is true.
 pub(super) async fn admit(call: &Call, body: &Bytes) -> Result<(), Status> {
     if call.client == Client::Probe {
         return Err(Error::NoLeader.into());
@@ -188,7 +190,7 @@ pub(super) async fn admit(call: &Call, body: &Bytes) -> Result<(), Status> {
     wait_until_published(call).await
 }
 
-/// Opens a stream of watches or renewals, unless another member should.
+/// Opens a watch or keep-alive stream, unless the call is redirected.
 pub(in crate::v3rpc) fn stream(
     call: Call,
     open: impl FnOnce(Call) -> Response<Body> + 'static,
@@ -213,8 +215,9 @@ pub(in crate::v3rpc) fn stream(
 /// Ends when a watch stream should end with [`Error::Redirect`]. Poll it only while no response of the stream waits.
 pub(in crate::v3rpc) type WatchMove = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// With the gate, moves a Go client's stream if all its watchers have set `progress_notify`. They are told the revision
-/// first. Any other watcher would resume at its last event, which may be compacted.
+/// If the feature gate is enabled, moves a Go client's stream to another member, provided that all its watchers set
+/// `progress_notify`. They receive a final progress notification first. Any other watcher would resume from its last
+/// event, which may be compacted.
 pub(in crate::v3rpc) fn watch_move(call: &Call, stream: &Arc<Stream>) -> Option<WatchMove> {
     if call.client != Client::Go || !call.api.member.config.has(Gate::RedirectClients) {
         return None;
@@ -243,7 +246,7 @@ async fn until_lasting(lifecycle: &Lifecycle, matches: fn(Phase) -> bool, lastin
     }
 }
 
-/// Refuses a call that the gate redirects, unless the member recovers within [`HOLD`].
+/// Rejects a call that the feature gate redirects, unless the member recovers within [`HOLD`].
 async fn refuse_if_redirected(call: &Call) -> Result<(), Status> {
     let lifecycle = &call.api.member.lifecycle;
     if !is_redirected(call, lifecycle.phase()) {
@@ -253,7 +256,8 @@ async fn refuse_if_redirected(call: &Call) -> Result<(), Status> {
     timeout(HOLD, recovered).await.map(drop).map_err(|_| Error::Redirect.into())
 }
 
-/// A client of etcd waits for its connection during this time, without the server's request timeout.
+/// Waits until the member is published. The request timeout does not apply, because with etcd the client would still be
+/// waiting for its connection.
 async fn wait_until_published(call: &Call) -> Result<(), Status> {
     let lifecycle = &call.api.member.lifecycle;
     if lifecycle.is_published() {

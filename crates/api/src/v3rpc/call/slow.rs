@@ -20,8 +20,7 @@ use tonic::Status;
 use etched_net::grpc::{Framed, Method, PREFIX_LEN};
 
 thread_local! {
-    /// The requests in progress on a network thread. They are here and not in the futures of the calls, because each
-    /// future would be larger then.
+    /// The requests in progress on this network thread. Storing them here keeps the futures of the calls small.
     static IN_FLIGHT: RefCell<InFlightRequests> = const { RefCell::new(InFlightRequests { all: Vec::new(), free: Vec::new() }) };
 }
 

@@ -1,4 +1,4 @@
-//! Runs calls that are traced, and notes in the span of each the status that its client gets.
+//! Runs traced calls, and records the status returned to the client in each call's span.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

@@ -19,19 +19,19 @@ use etched_net::grpc::{ChunkSource, Framed};
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// A chunk is a response's fair share of the read memory, divided by this.
 const CHUNK_MEMORY_DIVISOR: usize = 64;
-/// A client has stalled if it takes nothing in this many ticks.
+/// A client has stalled if it reads nothing for this many ticks.
 const STALL_TICKS: u32 = 3;
 
 type ChunkResult = Result<Bytes, Status>;
 
-/// The end for the task that makes the response.
+/// The sending half, for the task that produces the response.
 pub(crate) struct Sender {
     pieces: mpsc::Sender<ChunkResult>,
     senders: Weak<()>,
     pool_bytes: usize,
 }
 
-/// The end for the connection.
+/// The receiving half, for the connection.
 pub(crate) struct Receiver {
     pieces: mpsc::Receiver<ChunkResult>,
     _counted: Arc<()>,
@@ -101,7 +101,7 @@ impl Sender {
     }
 }
 
-/// Runs `sending` in a task of its own, until the client leaves. Its error comes after its pieces.
+/// Runs `sending` in a separate task until the client disconnects. An error is delivered after the chunks already sent.
 pub(crate) fn spawn<F>(memory: &Memory, sending: impl FnOnce(Sender) -> F) -> Receiver
 where
     F: Future<Output = Result<(), Status>> + 'static,
@@ -122,9 +122,9 @@ where
     Receiver { pieces, _counted: Arc::clone(&memory.senders) }
 }
 
-/// Makes a message from the pieces that `sending` sends. An error before the first piece becomes the status of the
-/// call. A later error cuts the message short. Then it is shorter than its announced length, so no client takes it for
-/// a response.
+/// Builds a message from the chunks that `sending` produces. An error before the first chunk becomes the status of the
+/// call. A later error truncates the message. It is then shorter than its declared length, so no client can mistake it
+/// for a complete response.
 pub(crate) async fn message<F>(
     memory: &Memory,
     sending: impl FnOnce(Sender) -> F,

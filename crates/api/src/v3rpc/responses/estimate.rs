@@ -114,7 +114,8 @@ impl<'a> Estimator<'a> {
         if range.count_only {
             return Estimate::default();
         }
-        // A sort by value reads all records. For other sorts, the first keys stand for those that are returned.
+        // Sorting by value reads all records. For other sort orders, the first keys serve as a sample of the returned
+        // keys.
         let by_value = range.sort_target == SortTarget::Value as i32;
         let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0 && !by_value);
         let limit = limit.unwrap_or(usize::MAX);
@@ -163,7 +164,8 @@ impl<'a> Estimator<'a> {
         }
     }
 
-    /// The number of keys in a range, and the bytes of the first `limit` ones. A request that will fail has none.
+    /// Returns the number of keys in a range, and the size of the first `limit` of them. Both are zero for a request
+    /// that will fail.
     fn measure(&mut self, request: pb::RangeRequest, limit: usize) -> (usize, usize) {
         let request = pb::RangeRequest { limit: i64::try_from(limit).unwrap_or(0), ..request };
         let (count, bytes) = self.reader.measure(&request).unwrap_or_default();

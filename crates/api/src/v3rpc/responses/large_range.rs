@@ -1,16 +1,18 @@
-//! Sends a large response to Range in key order, window by window.
+//! Sends a large Range response in key order, one window at a time.
 //!
 //! ```text
 //! length known ──> share of the budget, in turn ──> window read on the pool ──block by block──> HTTP/2 stream
 //!                       ^                                                   (as fast as the client takes)
 //!                       └────────── next window, or the rest of this one ───────────┘
 //! ```
-//! If the records are scattered in storage (see `etched_mvcc`), small windows read the same pages again and again. Such
-//! a response takes a large window if that memory is free, but it does not wait for one.
 //!
-//! A client loses its window if it has had it for [`PERMIT_TTL`] or stalls, and others wait. It continues with windows of the
-//! size that it has taken in that time. An old revision is kept for [`PIN_TIMEOUT`]. After that, a compaction above it
-//! ends the response with an error. A physical compaction does not wait for that time.
+//! If the records are scattered in storage (see `etched_mvcc`), small windows read the same pages repeatedly. Such a
+//! response uses a large window if the memory is free, but does not wait for one.
+//!
+//! While other requests are waiting, a client loses its window if it stalls or has held the window for [`PERMIT_TTL`].
+//! Later windows are sized to what the client read in that time. The response's revision is pinned for [`PIN_TIMEOUT`].
+//! After that, a compaction above the revision fails the response. A physical compaction does not wait for this
+//! timeout.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,16 +32,16 @@ use crate::v3rpc::read_pool::on_read_pool_with_cost;
 use etched_net::grpc::{Framed, GzipMessage, PREFIX_LEN};
 use etched_net::origin::{CallContext, CallerId};
 
-/// This many usual windows fit into the memory for reads.
+/// Number of default-sized windows that fit into the memory budget for reads.
 const WINDOWS: usize = 20;
 const WINDOW_BYTES_MAX: usize = 8 << 20;
 /// How long a response can delay a compaction.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Answers a range window by window. `revision` is for the header.
+/// Sends a range one window at a time. `revision` goes into the header.
 ///
 /// # Errors
-/// The first window cannot be read, or the response is larger than a message may be.
+/// The first window cannot be read, or the response exceeds the maximum message size.
 pub(crate) async fn stream_in_chunks(
     api: Arc<Api>,
     origin: CallContext,
@@ -137,7 +139,7 @@ impl WindowedRange {
         (self.api.memory.reads.bytes / WINDOWS).min(WINDOW_BYTES_MAX)
     }
 
-    /// Sends the part of a window that the client does not have yet. Returns false if it had to give the window up.
+    /// Sends the unsent part of a window. Returns false if the window had to be released.
     async fn send_window(
         &mut self,
         to: &Sender,
@@ -172,13 +174,13 @@ impl WindowedRange {
         Ok(true)
     }
 
-    /// Reads the next window. Also returns its permit of the memory.
+    /// Reads the next window, and returns it with its memory permit.
     async fn read(&mut self, to: &Sender) -> Result<(Window, MemoryPermit), Status> {
         let api = Arc::clone(&self.api);
         let pool = &api.memory.reads;
         let most = self.left.min(self.window_max);
         loop {
-            // Many responses take smaller windows, unless that makes them read more.
+            // Use smaller windows when many responses are in flight, unless that would cause extra reads.
             let part =
                 if self.scattered { most } else { (to.fair_share_bytes() / 4).max(LARGE_BYTES) };
             let usual = most.min(part).min(self.default_window_bytes());

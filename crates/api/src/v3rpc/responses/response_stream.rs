@@ -13,9 +13,9 @@ use tonic::Status;
 use crate::state::Api;
 use etched_net::grpc::{ChunkSource, Method, push_frame};
 
-/// Chunks of one stream that may wait for the connection. With more, the task that makes them waits.
+/// Maximum number of chunks queued per stream. The producer waits when the queue is full.
 const WAITING_MAX: usize = 16;
-/// Bytes of messages in one chunk. That is as much as one frame of HTTP/2 has.
+/// Target size of a chunk, which equals the size of one HTTP/2 frame.
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// The body of the stream: chunks, and then possibly a status that ends it.
@@ -32,7 +32,7 @@ struct Chunk {
     messages: u64,
 }
 
-/// The end of a stream for the task that makes the messages.
+/// The sending half of a stream, for the task that produces the messages.
 pub(crate) struct Sender {
     sender: mpsc::Sender<Result<Chunk, Status>>,
     chunk: Chunk,

@@ -33,7 +33,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Memory for a response that is not made yet.
 pub(crate) enum Reservation {
-    /// The connection is expected to get it in one piece.
+    /// The response is expected to be sent without chunking.
     Whole(Option<MemoryPermit>),
     Chunked(MemoryPermit),
 }
@@ -79,10 +79,10 @@ pub(crate) fn exceeded_limit(api: &Api, bytes: usize) -> Option<usize> {
     api.memory.hard_limit.filter(|limit| bytes > limit / 8 * 3)
 }
 
-/// Measures the response to a request whose estimate is too large. The caller has checked the permissions.
+/// Measures the response to a request whose estimate is too large. The caller must have checked the permissions.
 ///
 /// # Errors
-/// The response that the request has now does not fit into the memory limit.
+/// The response, at the current revision, would exceed the memory limit.
 pub(crate) async fn check_size(
     api: &Arc<Api>,
     caller: CallerId,
@@ -153,10 +153,11 @@ pub(crate) async fn send_message(
     chunked::message(&api.memory, send).await
 }
 
-/// Sends bytes that cannot be made again.
+/// Sends bytes that cannot be regenerated.
 ///
 /// # Errors
-/// The client has left. Or it reads slowly, others wait, and the disk cannot take the response.
+/// The client has disconnected, or it reads slowly while other requests wait and the response cannot be spilled to
+/// disk.
 pub(crate) async fn send_all(
     api: &Arc<Api>,
     to: &Sender,
@@ -179,7 +180,7 @@ pub(crate) async fn send_all(
     ))
 }
 
-/// Sends `data`, from the disk if the permit has to be given up. Returns the rest if the disk cannot take it.
+/// Sends `data`, and spills it to disk if the permit must be released. Returns the remainder if spilling fails.
 pub(crate) async fn send_or_spill(
     api: &Arc<Api>,
     to: &Sender,

@@ -1,7 +1,7 @@
 //! `etcdserverpb.Auth`.
 //!
-//! Every call goes through the log, even a read. So it is linearizable, and apply decides whether its caller is
-//! allowed. Passwords do not get into the log: they are hashed or checked before.
+//! Every call goes through the raft log, even a read. Calls are therefore linearizable, and are authorized during
+//! apply. Plaintext passwords never enter the raft log: they are hashed or verified beforehand.
 
 use std::sync::Arc;
 
@@ -21,8 +21,7 @@ use crate::admission::writes::ProposalQueue;
 use crate::tonic_services::auth_server::Auth;
 use crate::v3rpc::responses::reply::{Reply, mismatch};
 
-/// Most bytes in the name of a user or role. This is the limit for a key in a bbolt file, and snapshots have the names
-/// there.
+/// Maximum length of a user or role name. Snapshots store these names as bbolt keys, which have this limit.
 const NAME_BYTES_MAX: usize = 32_768;
 
 fn check_name(name: &str) -> Result<(), Error> {
@@ -37,7 +36,7 @@ pub(crate) struct AuthService {
     pub(crate) writes: ProposalQueue,
     pub(crate) origin: CallContext,
     pub(crate) credentials: Credentials,
-    /// The request as the client encoded it, for the log.
+    /// The request as the client encoded it, for the raft log.
     pub(crate) body: Bytes,
 }
 
@@ -50,7 +49,7 @@ impl AuthService {
         body: &[u8],
     ) -> Result<(Header, AuthResponse), Status> {
         if self.member.auth.is_enabled() && self.member.may_lose_authentication(credentials) {
-            // Apply checks only the name of the caller. A new password may have ended its token.
+            // Apply checks only the caller's name, but a password change may have invalidated the token.
             self.member.catch_up_for_proposal().await?;
         }
         let outcome = self.writes.propose(self.origin, credentials, kind, body, 0).await?;
@@ -96,8 +95,9 @@ impl AuthService {
 
 #[tonic::async_trait]
 impl Auth for AuthService {
-    /// Refuses a grant that would report success and leave an older right in force. Apply must stay as in etcd. A revocation
-    /// and a grant in its place would not be atomic: between them, the role's reads would fail and its watches would end.
+    /// Rejects a grant that would report success but leave an older permission in force. Apply must behave as in etcd.
+    /// Revoking and then granting would not be atomic: in between, the role's reads would fail and its watches would
+    /// end.
     async fn role_grant_permission(
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,

@@ -44,7 +44,7 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         let urls = peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
         self.member.authorize(&self.credentials, Action::Admin)?;
-        // Without a quorum, this gives its reason at once.
+        // Check first, so that a missing quorum is reported immediately with its reason.
         member_changes::check_add(&self.member, request.is_learner)?;
         self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
         let (member, members) = member_changes::add(&self.member, urls, request.is_learner).await?;
@@ -59,7 +59,7 @@ impl Cluster for ClusterService {
     ) -> Reply<pb::MemberRemoveResponse> {
         let request = request.into_inner();
         self.member.authorize(&self.credentials, Action::Admin)?;
-        // Without a quorum, this gives its reason at once.
+        // Check first, so that a missing quorum is reported immediately with its reason.
         member_changes::check_remove(&self.member, request.id)?;
         self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
         let members = protos(&member_changes::remove(&self.member, request.id).await?);

@@ -1,7 +1,7 @@
-//! Waits until the store's file has all applied writes, for calls that read the file and not the index.
+//! Waits until the database file contains all applied writes, for calls that read the file rather than the index.
 //!
-//! On a slow disk this takes as long as it takes, as in etcd: the deadline of the call is the limit. On a full disk the
-//! commit may never come, so there the call fails after the timeout of a request.
+//! On a slow disk, only the call's deadline limits the wait, as in etcd. On a full disk the commit may never complete,
+//! so the call fails after the request timeout.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use etched_apply::error::Error;
 use etched_member::state::member::MemberState;
 
-/// With less free space, a commit may be waiting for space. It is more than all records that may wait, and the margin.
+/// Below this much free space, a commit may be waiting for disk space. The value exceeds the size of all pending
+/// records plus the margin.
 const LOW_SPACE_BYTES: u64 = 256 << 20;
 
 /// # Errors

@@ -1,5 +1,5 @@
-//! `grpc.health.v1.Health`: a server that answers is healthy, except before it has joined its cluster, and during a
-//! defragmentation with the gate StopGRPCServiceOnDefrag.
+//! `grpc.health.v1.Health`. A responsive server is healthy, except before it has joined its cluster, and during
+//! defragmentation if the feature gate StopGRPCServiceOnDefrag is enabled.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -76,7 +76,7 @@ pub(crate) async fn list(api: Arc<Api>, _: HealthListRequest) -> Result<Framed, 
     respond(&ListResponse { statuses })
 }
 
-/// Streams the state: first the present one, then each change. A slow client gets only the last change.
+/// Streams the current status, then each change. A slow client receives only the latest change.
 pub(crate) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Response<Body> {
     let asked = call.with_deadline(call.read_single_message::<CheckRequest>(request)).await;
     let known = match asked {

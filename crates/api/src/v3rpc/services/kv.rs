@@ -38,8 +38,8 @@ use etched_net::origin::{CallContext, CallerId};
 const INLINE_KEYS_MAX: i64 = 500;
 /// The same for a range with a sort or without a limit, as locks and elections read them.
 const INLINE_UNBOUNDED_KEYS_MAX: usize = 32;
-/// A transaction that needs more bytes of records uses the read pool. The unsent data of its caller would not slow a
-/// flood of them down, because a compare adds nothing to the response.
+/// A transaction that reads more record bytes than this uses the read pool. The limit on unsent data would not throttle
+/// a flood of them, because compares add nothing to the response.
 const INLINE_TXN_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) async fn range(
@@ -91,7 +91,7 @@ fn is_small(member: &MemberState, request: &pb::RangeRequest) -> bool {
         || member.reader.count(&request.key, &request.range_end) <= INLINE_UNBOUNDED_KEYS_MAX
 }
 
-/// Answers a slow range on the read pool, unless the response is large.
+/// Runs a slow range on the read pool. A large response is not read in full.
 async fn read_range_on_pool(
     api: &Arc<Api>,
     caller: CallerId,
@@ -115,7 +115,7 @@ async fn read_range_on_pool(
     .await
 }
 
-/// Answers a range that may be slow or large.
+/// Serves a range that may be slow or large.
 async fn range_on_pool(
     api: Arc<Api>,
     origin: CallContext,
@@ -136,7 +136,7 @@ async fn range_on_pool(
     }
 }
 
-/// Reads the whole response to a range. Also returns its memory.
+/// Reads a whole range response, and returns it with its memory reservation.
 pub(crate) async fn read_whole(
     api: &Arc<Api>,
     caller: CallerId,
@@ -148,7 +148,7 @@ pub(crate) async fn read_whole(
             Reservation::Whole(None),
         )),
         (request, large, _) => {
-            // It would delay compactions while this waits.
+            // Holding the range while waiting for memory would delay compactions.
             drop(large);
             read_large(api, caller, request).await
         }
@@ -175,7 +175,7 @@ async fn read_large(
     .await
 }
 
-/// Most bytes of records that a read may need on the network thread.
+/// Maximum number of record bytes that a read may load on the network thread.
 fn inline_bytes_max(api: &Api, caller: CallerId) -> usize {
     // A caller with much unsent data uses the read pool, so that other connections of the thread do not wait for it.
     let used = api.memory.unsent.used(caller);
@@ -228,8 +228,8 @@ pub(crate) async fn delete_range(
     Write { origin, kind: RequestKind::DeleteRange, body, estimate }.run(api, credentials).await
 }
 
-/// Gives a request the encoding that it would have in etcd's log. etcd 3.5 and 3.6 read other encodings differently: they
-/// take a range end that is present but empty for the end of all keys. They can also get this log on the way back.
+/// Re-encodes a request as etcd would for its raft log. etcd 3.5 and 3.6 read other encodings differently: they treat a
+/// present but empty range end as the end of the key space. They may also read this log after a rollback to etcd.
 fn normalise(member: &MemberState, request: &impl prost::Message, body: &mut Bytes) {
     let may_differ = request.encoded_len() != body.len() || member.allows_older_members();
     if may_differ && body.len() <= member.config.max_request_bytes {
@@ -332,7 +332,8 @@ async fn read_only_txn(
     result
 }
 
-/// Answers a small transaction that only reads. `auth_revision` is the revision of the auth store at its check.
+/// Serves a small read-only transaction. `auth_revision` is the revision of the auth store when the transaction was
+/// authorized.
 fn txn_inline(
     api: &Api,
     caller: CallerId,

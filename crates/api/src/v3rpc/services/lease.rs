@@ -98,12 +98,12 @@ pub(crate) async fn time_to_live(
     };
     let none = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
     let mut response = found.unwrap_or_else(none);
-    // The lease may have got more keys since the first check, and the caller may have lost rights.
+    // Since the first check, the lease may have gained keys and the caller may have lost permissions.
     let check = || authorize_response(&api.member, &credentials, &response);
     let needs_rights =
         !response.keys.is_empty() || api.member.may_lose_authentication(&credentials);
     if is_forwarded && needs_rights {
-        // The leader has checked no permission, and this member may lack a revocation.
+        // The leader checked no permissions, and this member may not have applied a revocation yet.
         let catch_up = api.member.wait_for_linearizable_read();
         Box::pin(rights::check_current(&api.member, &credentials, catch_up, check)).await?;
     } else {
@@ -139,7 +139,7 @@ fn authorize_response(
     Ok(())
 }
 
-/// About the bytes of the keys in the response.
+/// Estimates the size of the keys in the response.
 fn keys_bytes(member: &MemberState, request: &pb::LeaseTimeToLiveRequest) -> usize {
     if !request.keys {
         return 0;
@@ -149,7 +149,7 @@ fn keys_bytes(member: &MemberState, request: &pb::LeaseTimeToLiveRequest) -> usi
     lessor.key_count(request.id) * (mean + KEY_BYTES)
 }
 
-/// The lease as the lessor of this leader has it. None if there is no such lease.
+/// Looks up the lease in the local lessor, on the leader. Returns None if the lease does not exist.
 async fn local_time_to_live(
     member: &MemberState,
     request: &pb::LeaseTimeToLiveRequest,

@@ -33,11 +33,11 @@ pub(crate) struct MaintenanceService {
     pub(crate) hashes: Arc<Semaphore>,
     pub(crate) origin: CallContext,
     pub(crate) credentials: Credentials,
-    /// The request as the client encoded it, for the log.
+    /// The request as the client encoded it, for the raft log.
     pub(crate) body: Bytes,
 }
 
-/// Checks the caller of a method that also works without a quorum, and at a member that lags.
+/// Requires the root role, for methods that must also work without a quorum or on a lagging member.
 pub(crate) async fn require_root(
     member: &MemberState,
     credentials: &Credentials,

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::state::Api;
 
-/// The limit of the blocking threads of a network thread.
+/// Maximum number of blocking threads per network thread.
 pub const BLOCKING_THREADS: usize = 32;
 /// After this time, the write is proposed anyway.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ async fn run_limited(permits: &'static Semaphore, read: impl FnOnce() + Send + '
     let _ = tokio::time::timeout(WAIT_MAX, prefetch).await;
 }
 
-/// Leaves out the branch for a failure, which seldom runs, and all keys of a range but the first.
+/// Collects the keys to prefetch. Skips the failure branch, which rarely runs, and all but the first key of a range.
 fn collect_keys<'a>(
     txn: &'a pb::TxnRequest,
     is_watched: &dyn Fn(&[u8]) -> bool,

@@ -1,7 +1,8 @@
-//! RangeStream: a range in several messages. The next one is read while the one before is sent.
+//! RangeStream: sends a range as several messages. Each message is read while the previous one is being sent.
 //!
-//! A message goes to the connection in one piece while there is room for that. Otherwise it is sent as other large
-//! answers are. If it can stay neither in memory nor on the disk, it is read again when the client continues.
+//! A message is handed to the connection whole if the memory budget allows. Otherwise it is sent like other large
+//! responses. If it can neither stay in memory nor be spilled to disk, it is read again when the client resumes
+//! reading.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame
 use etched_net::http2::MessagePosition;
 use etched_net::origin::CallContext;
 
-/// Most bytes before the keys in a message of a stream: two lengths, and a header with four numbers.
+/// Maximum number of bytes before the keys in a message: two lengths, and a header with four numbers.
 const HEADER_BYTES_MAX: usize = 64;
 
 pub(crate) async fn range_stream(
@@ -105,7 +106,7 @@ async fn send_chunks(
         let (mut message, bytes, next, reserved) =
             on_read_pool_with_cost(caller, expected, read).await?;
         let length = message.len();
-        // A chunk has twice the keys of a small one before it.
+        // After a small chunk, the next one has twice as many keys.
         expected = bytes.max((2 * bytes).min(api.member.config.max_request_bytes));
         if sent == 0 && length <= memory.unsent.capacity_for(caller) {
             drop(reserved);
@@ -151,7 +152,7 @@ fn frame_chunk(
     out.freeze()
 }
 
-/// Answers a range that is not in key order. The whole response is made at once and then sent in parts.
+/// Serves a range that is not in key order. The whole response is built first, and then sent as several messages.
 async fn stream_sorted(
     api: Arc<Api>,
     origin: CallContext,

@@ -1,7 +1,7 @@
 //! `etcdserverpb.Lease/LeaseKeepAlive`: reads renewals, checks their permissions, and sends their responses.
 //!
 //! ```text
-//! requests that are there ──> batch ──> Renewals ──> answers
+//! requests that are there ──> batch ──> Renewals ──> responses
 //! ```
 //! The stream goes on reading while earlier renewals wait. [`etched_member::leases`] has the rest.
 
@@ -34,9 +34,10 @@ use crate::v3rpc::responses::response_stream::{self, Disconnected, ResponseStrea
 use etched_net::grpc::{Body, GrpcRequestBody, MessageReader, Method};
 use etched_net::origin::CallContext;
 
-/// Most renewals that are read at once. They keep the thread busy for less than a millisecond.
+/// Maximum number of renewals in one batch. A full batch occupies the thread for less than a millisecond.
 const BATCH_MAX: usize = 2048;
-/// At a stop, a stream still takes renewals for at least this time. Many clients open a stream for each renewal.
+/// During shutdown, a stream keeps accepting renewals for at least this long. Many clients open a stream for each
+/// renewal.
 const STOP_GRACE: Duration = Duration::from_millis(300);
 
 pub(crate) fn keep_alive(
@@ -76,7 +77,8 @@ async fn run(
         sleep(STOP_GRACE).await;
         // A Lock on this very connection may prolong the stop.
         api.locking.closed().await;
-        // A slow client prolongs the stop, and a client without another endpoint must not lose its lease meanwhile.
+        // A slow client prolongs shutdown, and a client without another endpoint must not lose its lease during that
+        // time.
         connection.drain_guard.take();
         api.draining.closed().await;
     });
@@ -130,8 +132,8 @@ async fn give_up(member: &MemberState, waits_since: Option<Instant>) -> Option<E
     member.lifecycle.phase().lacks_quorum().then_some(Error::Redirect)
 }
 
-/// Waits for a request, and takes all others that have arrived too, up to `most`. Returns the end of the stream, if it
-/// has come. A call that is dropped has taken no request.
+/// Waits for a request, then reads all others that have already arrived, up to `most`. Returns the stream's result if
+/// it has ended. Cancel safe: a dropped future has consumed no request.
 async fn read(
     api: &Api,
     origin: CallContext,
@@ -186,8 +188,9 @@ async fn send(
     responses.flush().await
 }
 
-/// Waits for the revocations of rights from before this stream. But no lease may expire because this member lags or its
-/// disk hangs. So this waits for at most a tenth of the time of these leases, and half an election timeout.
+/// Waits until permission revocations that precede this stream are applied. No lease may expire because this member
+/// lags or its disk hangs. The wait is therefore limited to a tenth of the shortest remaining TTL, and to half an
+/// election timeout.
 async fn catch_up(member: &MemberState, ids: &[i64]) {
     let seconds = ids.iter().filter_map(|id| {
         let lease = member.lessor().time_to_live(*id, member.now(), false)?;
@@ -195,7 +198,7 @@ async fn catch_up(member: &MemberState, ids: &[i64]) {
     });
     let shortest = seconds.min().map_or(Duration::MAX, Duration::from_secs);
     let max_wait = (shortest / 10).min(member.config.election_timeout / 2);
-    // After that, the users of this member decide.
+    // On timeout, the local auth store decides.
     let _ = tokio::time::timeout(max_wait, member.wait_for_linearizable_read()).await;
 }
 

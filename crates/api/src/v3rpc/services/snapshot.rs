@@ -29,11 +29,11 @@ use etched_net::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_fr
 const CHUNK_BYTES: usize = 256 << 10;
 /// Chunks that may wait for the client.
 const CHANNEL_CAPACITY: usize = 2;
-/// Most memory for measuring a snapshot with the key index. A store with more records is read twice.
+/// Maximum memory for measuring a snapshot with the key index. A store with more records is read twice instead.
 const MEASURING_BYTES_MAX: usize = 64 << 20;
 /// A snapshot that begins alone uses at most the memory limit divided by this for measuring. So do all others together.
 const MEASURING_MEMORY_DIVISOR: usize = 16;
-/// How long a client may read nothing. During a snapshot, the store's file cannot reuse its pages.
+/// How long a client may go without reading. The database file cannot reuse pages during a snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The total time for which a client may stall the snapshot. Each chunk that it reads refills this budget ([`REFILL_BYTES_PER_SECOND`]),
 /// up to this maximum. After the budget is used up, the client is cut off once a quarter of the free disk space is
@@ -95,7 +95,7 @@ async fn open(api: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status> {
     Ok((api.member.store.view(), permit))
 }
 
-/// Makes the messages, on a thread of its own.
+/// Produces the messages. Runs on a dedicated thread.
 fn send(
     member: &MemberState,
     view: &View,
@@ -142,9 +142,9 @@ fn send(
     Ok(())
 }
 
-/// Passes chunks to the client until it reads so slowly that it costs too much disk space. Then the thread that makes
-/// them notices that the receiver is gone. When the server stops, this goes on for as long as other requests do. Only the
-/// time for which the client lets it wait counts, and not the time to make a chunk.
+/// Forwards chunks to the client until it reads so slowly that it costs too much disk space. The producer thread then
+/// notices that the receiver is gone. During shutdown, this continues for as long as other requests do. Only time spent
+/// waiting for the client counts, not time spent producing chunks.
 async fn forward_chunks(
     mut chunks: mpsc::Receiver<Messages>,
     to: mpsc::Sender<Messages>,
@@ -222,7 +222,7 @@ mod tests {
     /// Chunks of 8 GiB.
     const ALL: usize = (8 << 30) / CHUNK_BYTES;
 
-    /// How many chunks a client gets that takes one each `pause`, and how long that lasts.
+    /// Returns how many chunks a client receives if it reads one after each `pause`, and how long that takes.
     async fn taken(pause: impl Fn(usize) -> Duration) -> (usize, Duration) {
         taken_while(true, pause).await
     }

@@ -1,4 +1,4 @@
-//! Proposes a Put, a DeleteRange or a Txn in turn, and answers it within the memory budget.
+//! Proposes a Put, DeleteRange or Txn through the admission queue, and sends its response within the memory budget.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -122,7 +122,7 @@ impl Write {
         Ok(message?.with_summary(summary))
     }
 
-    /// Waits for the memory of the response. One that is larger than the pool of writes also borrows from that of reads.
+    /// Reserves memory for the response. A response larger than the write pool also borrows from the read pool.
     async fn reserve(
         &mut self,
         api: &Arc<Api>,
@@ -142,7 +142,8 @@ impl Write {
         let request = self.decode()?;
         let is_allowed = || api.member.authorize(credentials, Action::Txn(&request)).is_ok();
         if !is_allowed() {
-            // Apply refuses it with etcd's error. Nothing that its caller sees may depend on the keys.
+            // Apply will reject the request with etcd's error. Nothing that an unauthorized caller observes may depend
+            // on the keys.
             self.estimate = Estimate::default();
             return Ok((Reservation::Whole(None), None));
         }
@@ -186,7 +187,7 @@ impl Write {
     }
 }
 
-/// Reads must not wait for the quorum of a write.
+/// Releases memory borrowed from the read pool when it is due, because reads must not wait for a write's quorum.
 async fn release_when_due(borrowed: &mut Option<MemoryPermit>) -> Infallible {
     while borrowed.as_ref().is_some_and(|permit| !permit.must_release()) {
         tokio::time::sleep(POLL_INTERVAL).await;

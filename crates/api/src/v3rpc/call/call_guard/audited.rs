@@ -1,4 +1,4 @@
-//! A call as the audit log needs it: its sender, its request and its end.
+//! Records what the audit log needs to know about a call: its sender, request and outcome.
 
 use std::net::SocketAddr;
 
@@ -18,7 +18,7 @@ pub(super) struct AuditedCall {
     method: Method,
     credentials: Credentials,
     address: Option<SocketAddr>,
-    /// Known from the request on, if the call may change something: the change can make its own token invalid.
+    /// Resolved on receipt of the request if the call may write, because the write can invalidate the call's token.
     origin: Option<Origin>,
     request: Option<Bytes>,
     has_ended: bool,
@@ -72,7 +72,7 @@ impl AuditedCall {
         audit.on_call_end(&origin, self.method.path(), self.request.as_ref(), outcome);
     }
 
-    /// It is no refusal if the client gives up, or if a stream ends with the server.
+    /// Whether `status` counts as a rejection. A client giving up, or a stream ending at shutdown, does not.
     fn is_refusal(&self, status: &Status) -> bool {
         match status.code() {
             Code::Cancelled | Code::DeadlineExceeded => false,
@@ -90,7 +90,8 @@ pub(super) fn origin(
     Origin { user: member.auth.caller_name(credentials, || member.now()), address }
 }
 
-/// Whether a write that ends with this status may still be applied. Locks and elections give these errors another code.
+/// Whether a write that failed with this status may still be applied. Locks and elections report these errors with a
+/// different code.
 fn is_outcome_unknown(status: &Status) -> bool {
     let open = [
         Error::Timeout,

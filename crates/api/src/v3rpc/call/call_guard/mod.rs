@@ -86,7 +86,7 @@ impl CallGuard {
         }
     }
 
-    /// Called with the only answer of the call, before it is compressed.
+    /// Records the response of a unary call, before compression.
     pub(crate) fn on_response(&self, result: &Result<Framed, Status>) {
         let Ok(response) = result else { return };
         self.client.add_sent(response.len());
@@ -144,7 +144,7 @@ impl Drop for CallGuard {
     }
 }
 
-/// Logs the watches of a stream that are refused. The stream goes on after them.
+/// Writes rejected watches to the audit log. A rejection does not end the stream.
 pub(crate) struct WatchAudit {
     address: Option<SocketAddr>,
 }

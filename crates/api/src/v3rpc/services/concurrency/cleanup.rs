@@ -1,17 +1,19 @@
-//! Deletes the key of a Lock or Campaign that has failed or was cancelled. A key that stays would block everybody else
+//! Deletes the key of a Lock or Campaign that has failed or was cancelled. A leftover key would block all other clients
 //! until its lease ends.
 //!
-//! The client may have repeated its call at another member, and may have won with the same key. So apply decides:
+//! The client may have retried at another member, and may have won with the same key. The deletion is therefore
+//! conditional:
 //!
-//! | the deletion | has an effect if |
+//! | case | the key is deleted if |
 //! | --- | --- |
-//! | of a key that had not won at its last put here, within the request timeout | nobody has put the key since, as a repeated call does |
-//! | each other one | that is true, and an older key exists, so that no call can have won with this one |
+//! | within the request timeout, for a key that had not won at its last local put | no retry has put the key since |
+//! | all other cases | the same holds, and an older key exists, so no call can have won with this key |
 //!
-//! The second row also protects, after that time, a call that was repeated at a member of etcd, which does not put the key again.
+//! After the timeout, the second row also protects a call that was retried at an etcd member, which does not put the
+//! key again.
 //!
-//! There may be no leader, or apply may refuse the deletion because users or roles have changed. So it is repeated.
-//! After a restart on a snapshot, [`resume_cleanups`] goes on with it.
+//! The deletion is retried, because there may be no leader, or apply may reject it after users or roles have changed.
+//! After a restart to install a snapshot, [`resume_cleanups`] resumes it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +37,10 @@ use crate::state::held_keys::{HeldKeys, LastPut, PendingDeletion};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op;
 
-/// Pause before a deletion is repeated; it doubles each time.
+/// Initial backoff before a deletion is retried. It doubles with each retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// Longest pause. The number of repeated deletions is limited: a call that wants such a key waits, and does not add
-/// another one.
+/// Maximum backoff. The number of pending deletions is bounded, because a call that needs such a key waits instead of
+/// adding another deletion.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// A key that no call of this member needs any more.
@@ -52,14 +54,14 @@ pub(super) struct AbandonedKey {
 pub(super) struct Cleanup {
     key: AbandonedKey,
     outcome: oneshot::Receiver<Outcome>,
-    /// The member drops the proposal if it has not passed it on by then.
+    /// The member drops the proposal if it has not forwarded it by this time.
     deadline: Instant,
     is_late: bool,
 }
 
-/// Goes on with the deletions that the previous run has left in [`Api::held_keys`]. Call it before clients are served.
+/// Resumes the deletions that the previous run left in [`Api::held_keys`]. Must be called before clients are served.
 ///
-/// The restart has made the clients repeat their calls at other members, so it matters whether those put the key again.
+/// The restart made clients retry at other members, so the outcome depends on whether those members put the key again.
 pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
     let deletions = api.held_keys.pending_deletions();
     if deletions.is_empty() {
@@ -74,15 +76,16 @@ pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
             let late_at = match peers {
                 // Each repeated call has put the key, however long the restart took.
                 PeerReleases::AllRecent => Instant::now() + timeout,
-                // A Campaign that waits at etcd would win without its key, beside the next candidate. A member that
-                // does not respond here may be such an etcd.
+                // A Campaign waiting at an etcd member would win without its key, alongside the next candidate. An
+                // unreachable peer may be such a member.
                 PeerReleases::SomeUnreachable | PeerReleases::SomeOlder if has_campaign => {
                     api.held_keys.finish_deletion(&key);
                     continue;
                 }
                 // As for a cancelled call.
                 PeerReleases::SomeUnreachable => abandoned_at + timeout,
-                // A Lock may have won there with this key. One that still waits fails without it.
+                // A Lock may have won at that peer with this key. A Lock that is still waiting fails once the key is
+                // deleted.
                 PeerReleases::SomeOlder => abandoned_at,
             };
             let slash = key.iter().rposition(|byte| *byte == b'/').expect("a key is name/lease");
@@ -95,7 +98,7 @@ pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
 }
 
 impl Cleanup {
-    /// Proposes the first deletion at once, because no task may run any more when the server stops.
+    /// Proposes the first deletion immediately, because a task might never run if the server is stopping.
     pub(super) fn start(member: &MemberState, key: AbandonedKey) -> Self {
         Self::resume(member, key, Instant::now() + member.config.request_timeout())
     }

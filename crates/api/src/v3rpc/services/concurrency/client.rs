@@ -62,7 +62,7 @@ impl Client {
     }
 }
 
-/// The lease that a call names, or a new one.
+/// Returns the lease that a call names, or grants a new one.
 pub(super) async fn lease_or_grant(client: &Client, named: i64) -> Result<i64, Status> {
     if named != etched_lease::NO_LEASE {
         return Ok(named);

@@ -138,7 +138,7 @@ impl Observer {
         }
     }
 
-    /// Waits until there is a leader, and watches its key. None: read again.
+    /// Waits until there is a leader, and watches its key. Returns None if the caller must read again.
     async fn find_leader(&mut self) -> Result<Option<Value>, Status> {
         let (leader, revision) = match current_leader(&self.client, &self.name).await? {
             (Some(leader), revision) => (leader, revision),

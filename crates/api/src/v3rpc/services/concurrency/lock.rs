@@ -51,8 +51,9 @@ async fn unlock(client: &Client, request: UnlockRequest) -> Result<UnlockRespons
     Ok(UnlockResponse { header: Some(client.member.header(revision)) })
 }
 
-/// Deletes only the key that this member knows. The proposal may be delayed until its client has unlocked at another
-/// member, and holds the lock again. None for a single member, and for a caller that may not read the key.
+/// Deletes the key only if it still has the create revision known to this member. The proposal may be delayed until the
+/// client has unlocked at another member and reacquired the lock. Returns None in a single-member cluster, or if the
+/// caller may not read the key.
 async fn release_known_key(client: &Client, key: &Bytes) -> Result<Option<i64>, Status> {
     let range = pb::RangeRequest { key: key.clone(), ..Default::default() };
     let has_peers = client.member.cluster().members.len() > 1;
@@ -62,7 +63,8 @@ async fn release_known_key(client: &Client, key: &Bytes) -> Result<Option<i64>, 
         if reply.succeeded {
             return Ok(Some(revision));
         }
-        // This member was behind, and has caught up now. The key may be a later lock of a client that has left.
+        // This member was behind and has now caught up. If the client has disconnected, the key may belong to a lock
+        // that it acquired later.
         if has_client_closed() {
             return Err(Status::cancelled("context canceled"));
         }

@@ -1,10 +1,10 @@
-//! The common part of the lock and election services: keys under one name, whose owners wait for their turn.
+//! The common part of the lock and election services: a queue of keys under one name.
 //!
-//! A caller puts the key `name/lease`. It has its turn when no key under `name/` is older. A waiter only watches the
-//! one before it, so the end of one wakes one, and turns come in the order of creation.
+//! A caller puts the key `name/lease`, and wins when no key under `name/` is older. Each waiter watches only its
+//! predecessor, so a release wakes one waiter, and waiters win in creation order.
 //!
-//! The keys are those that etcd's clients make by themselves (`concurrency` of clientv3), so both can compete for one
-//! name. Refusals have the code Unknown, as in etcd, where these services are clients of the server.
+//! The keys are the same as those of clientv3's `concurrency` package, so both kinds of client can compete for one
+//! name. Errors have the code Unknown, as in etcd, where these services are clients of the server.
 
 mod cleanup;
 mod client;

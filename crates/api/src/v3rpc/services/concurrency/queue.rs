@@ -1,12 +1,13 @@
-//! A call waits for a lock or an election by putting a key below its name. This module puts that key, and waits.
+//! Queues a call for a lock or an election by putting a key under its name, and waits until that key is the oldest.
 //!
 //! ```text
 //! KeyGuard ──enqueue──> QueuedKey ──> the call ──keep()──> the key stays
 //!   └── Cleanup <──dropped── an error, or the client has gone
 //! ```
-//! Calls with the same lease share the place. The last of them gives it up ([`crate::state::Api::held_keys`]). In a
-//! cluster, a call that finds its key puts it again. That voids the [`Cleanup`] of an earlier call at another member.
-//! So does a call whose turn has come, if another call has put the key after it.
+//!
+//! Calls with the same lease share one key, which the last of them releases ([`crate::state::Api::held_keys`]). In a
+//! cluster, a call that finds its key already present puts it again. This invalidates the [`Cleanup`] of an earlier
+//! call at another member. A call that wins also puts the key again if another call has put it since.
 
 use bytes::Bytes;
 use etched_apply::error::Error;
@@ -34,7 +35,7 @@ struct KeyGuard {
     key: Bytes,
     /// The revision at which this call has last put the key. A single member adopts the one that it finds.
     modified: i64,
-    /// Tells the task that repeats the deletion.
+    /// Hands the cleanup to the task that retries the deletion.
     cleanup_sender: Option<oneshot::Sender<Cleanup>>,
 }
 
@@ -79,7 +80,8 @@ impl QueuedKey {
         };
         let (sender, receiver) = oneshot::channel();
         let client = client.clone();
-        // This runs in a task of its own. So if the client leaves before the response is known, the key is still deleted.
+        // Run in a separate task, so that the key is deleted even if the client disconnects before the outcome is
+        // known.
         spans::spawn_local(async move {
             let queued = claim.enqueue(lease, value, || sender.is_closed()).await;
             let _ = sender.send(queued);
@@ -124,7 +126,7 @@ impl QueuedKey {
         }
     }
 
-    /// The newest one of the older keys.
+    /// Returns the range request for the newest key that is older than this one.
     fn predecessor_range(&self) -> pb::RangeRequest {
         pb::RangeRequest {
             limit: 1,
@@ -215,7 +217,7 @@ impl KeyGuard {
         self.client.held_keys.record_put(&self.key, put);
     }
 
-    /// Voids the deletions that other members may propose. Returns false if one of them has come first.
+    /// Invalidates the deletions that other members may propose. Returns false if one of them was applied first.
     async fn take_over(&mut self, created: i64) -> Result<bool, Status> {
         if self.client.member.cluster().members.len() == 1 {
             return Ok(true);

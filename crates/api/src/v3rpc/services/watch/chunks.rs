@@ -19,7 +19,7 @@ const RESERVED_BYTES_MIN: usize = 4 << 10;
 #[derive(Default)]
 pub(super) struct Chunks {
     pub(super) replies: Vec<RawWatchResponse>,
-    /// The rest of the reply that is begun.
+    /// The remaining events of the partly encoded reply.
     events: IntoIter<Bytes>,
     /// An event whose length was in the last chunk.
     large: Option<Bytes>,

@@ -54,7 +54,7 @@ use etched_net::origin::{CallContext, CallerId};
 
 use pb::watch_request::RequestUnion;
 
-/// If more bytes wait for a slow client, its watchers read from the store later.
+/// Once more bytes than this are queued for a slow client, its watchers catch up from the store later.
 const OUTBOX_BYTES: usize = 1 << 20;
 /// Under a memory limit, a new stream gets its part of the budget instead, but at least this.
 const OUTBOX_BYTES_MIN: usize = 8 << 10;
@@ -128,7 +128,8 @@ async fn handle_requests(
         poll_fn(|cx| stream.poll_capacity(cx)).await;
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                // A watch that begins now must not wait, because it would miss the events of that time.
+                // A watch from the current revision must not wait, because it would miss the events that occur during
+                // the wait.
                 if create.start_revision > 0 && !has_caught_up {
                     // Boxed, because an idle stream should be small. A member that lags delays the events, but fails no
                     // watch.
@@ -187,7 +188,7 @@ struct WatchResponses {
     requests_ended: bool,
     ignores_cancellations: bool,
     chunks: Chunks,
-    /// It comes after `chunks`. Boxed, because an idle stream should be small.
+    /// Sent after `chunks`. Boxed to keep an idle stream small.
     spillable: Option<Box<SpillableMessage>>,
     caller: CallerId,
     /// Set while a failpoint holds `chunks` back.

@@ -23,7 +23,8 @@ use crate::state::progress_budget::ProgressBudget;
 const WINDOW: Duration = Duration::from_millis(120);
 /// Revisions that follow each other more closely than this share a notification.
 const INTERVAL_MIN: Duration = Duration::from_millis(2);
-/// Most notifications for one request. Then the window closes. A stream with more watchers gets no window.
+/// Maximum number of notifications per request, after which the window closes. A stream with more watchers gets no
+/// window.
 const NOTIFICATIONS_MAX: usize = 64;
 
 /// The window of one stream. Dropping it closes the window.
@@ -40,7 +41,7 @@ impl ProgressWindow {
         Self { is_enabled, task: None }
     }
 
-    /// Answers a progress request, and replaces the open window with a new one.
+    /// Handles a progress request, and replaces the open window with a new one.
     pub(super) fn on_request(&mut self, api: &Arc<Api>, stream: &Arc<Stream>) {
         self.close();
         if self.is_enabled && stream.accepts_notifications(NOTIFICATIONS_MAX) {

@@ -17,7 +17,8 @@ type ReadFuture = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
 /// The rest of one message.
 pub(super) struct SpillableMessage {
-    /// The bytes before the events. They go with the first piece, so that a failure to read it can be a status.
+    /// The bytes before the events. They are sent with the first chunk, so that a failure to read that chunk can still
+    /// be reported as a status.
     head: Option<BytesMut>,
     pub(super) events: SpillableEvents,
     reading: Option<ReadFuture>,
