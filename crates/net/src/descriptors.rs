@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// `OPEN_MAX` of macOS. It may refuse a higher limit of open files, although it calls its maximum unlimited.
+/// macOS's `OPEN_MAX`. macOS may reject a higher open-file limit, even though it reports the hard limit as unlimited.
 const OPEN_MAX: u64 = 10_240;
 
 /// Raises the limit of open files to the maximum that the system allows, as Go's runtime does.
@@ -22,7 +22,7 @@ pub fn open_files_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// The limit of open files to ask for, given the present one and the maximum. `None` is no limit.
+/// Returns the open-file limit to request, given the current soft and hard limits. `None` means unlimited.
 fn target_limit(current: Option<u64>, maximum: Option<u64>) -> Option<u64> {
     if cfg!(target_os = "linux") { maximum } else { finite_target_limit(current, maximum) }
 }

@@ -20,11 +20,11 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Most bytes that are kept during a turn. With more, they are written before the end of the turn.
+/// Maximum number of bytes buffered during a turn. A full buffer is written before the turn ends.
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
-/// The most bytes that are read in one turn, before the connection's streams get to consume them. This keeps the queues
-/// of the HTTP library short, where a small frame costs far more memory than its length. It also means that other
-/// connections wait for only about a hundred requests of this one.
+/// Maximum number of bytes read in one turn, before the connection's streams can consume them. This keeps the HTTP
+/// library's queues short, where a small frame costs far more memory than its length. It also means that other
+/// connections wait behind only about a hundred requests from this one.
 const READ_BYTES_MAX: usize = 32 << 10;
 /// See [`BufferedSocket::shorten_reads`]. The library then has a buffer of the next power of two.
 const SHORT_READ_BYTES: usize = 30 << 10;
@@ -35,7 +35,7 @@ thread_local! {
     static SPARE: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A socket, for the connection that writes to it and for [`run_buffered`].
+/// A buffered socket, shared between a connection and [`run_buffered`].
 pub struct BufferedSocket<S>(Rc<RefCell<SocketState<S>>>);
 
 impl<S> BufferedSocket<S> {
@@ -53,7 +53,8 @@ impl<S> BufferedSocket<S> {
         })))
     }
 
-    /// Limits each read. The library for HTTP/1 doubles its buffer whenever a read fills it, and keeps that buffer.
+    /// Limits the size of each read. The HTTP/1 library doubles its buffer whenever a read fills it, and never shrinks
+    /// it.
     pub fn shorten_reads(&self) {
         self.0.borrow_mut().has_short_reads = true;
     }
@@ -70,10 +71,10 @@ impl<S> BufferedSocket<S> {
 }
 
 impl<S: AsyncRead + Unpin> BufferedSocket<S> {
-    /// Whether the first received bytes are `text`. The next reader still gets them.
+    /// Whether the stream begins with `text`. The bytes are not consumed.
     ///
     /// # Errors
-    /// The error of the read.
+    /// Reading from the stream fails.
     pub async fn begins_with(&self, text: &[u8]) -> io::Result<bool> {
         poll_fn(|cx| {
             let state = &mut *self.0.borrow_mut();
@@ -92,8 +93,8 @@ impl<S: AsyncRead + Unpin> BufferedSocket<S> {
         .await
     }
 
-    /// The received bytes at `offset`, or None if the stream ends before them. The next reader still gets all bytes, so
-    /// the caller must limit `offset`.
+    /// Returns the bytes at `offset`, or None if the stream ends before them. All bytes stay buffered for the next
+    /// reader, so the caller must limit `offset`.
     pub(crate) async fn peek_at<const N: usize>(
         &self,
         offset: usize,
@@ -145,7 +146,7 @@ where
             }
             let mut state = socket.0.borrow_mut();
             ready!(state.poll_flush_all(cx))?;
-            // If a write was refused, the connection waits for capacity, and this must wake it.
+            // If a write found the buffer full, the connection is waiting for capacity and must be polled again.
             if !state.write_blocked {
                 return Poll::Pending;
             }
@@ -168,15 +169,15 @@ struct SocketState<S> {
     unflushed: bool,
 }
 
-/// Bytes for the kernel.
+/// Bytes waiting to be written to the socket.
 struct SendBuffer {
     bytes: Vec<u8>,
-    /// Number of bytes that the kernel has.
+    /// Number of bytes already written to the socket.
     written: usize,
 }
 
 impl SendBuffer {
-    /// Takes as many bytes as there is capacity for.
+    /// Copies as many bytes as fit into the buffer, and returns their number.
     fn fill_from(&mut self, from: &[u8]) -> usize {
         if self.bytes.capacity() == 0 {
             self.bytes = SPARE.with_borrow_mut(Vec::pop).unwrap_or_default();

@@ -1,9 +1,10 @@
-//! What a member and the gRPC proxy both need to serve clients: sockets, TLS, HTTP/2 and the framing of gRPC.
+//! The networking code that a member and the gRPC proxy share: sockets, TLS, HTTP/2 and gRPC framing.
 //!
 //! ```text
 //! tcp ──> tls_accept ──> gather_writes ──> http2 ──> grpc, or plain HTTP ──> a service of the caller
 //! ```
-//! It knows no member and no store.
+//!
+//! This crate depends on neither the member nor the store.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 static CONNECTIONS: AtomicU64 = AtomicU64::new(1);
 static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// Whose request it is.
+/// Identifies the caller of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum CallerId {
     /// The number of a connection.
@@ -21,7 +21,7 @@ pub enum CallerId {
     User(u64),
 }
 
-/// What a call passes to each place at which it may wait.
+/// The state that a call carries to each point where it may wait.
 #[derive(Debug, Clone, Copy)]
 pub struct CallContext {
     pub caller: CallerId,
@@ -42,7 +42,7 @@ impl CallContext {
 #[derive(Debug)]
 pub struct CallerResolver {
     connection: CallerId,
-    /// A hash of the last credentials, and their caller. So a signed token is not verified twice for each call.
+    /// A hash of the last credentials, and their caller. This avoids verifying a signed token twice per call.
     last: Cell<Option<(u64, CallerId)>>,
 }
 
@@ -54,13 +54,13 @@ impl Default for CallerResolver {
 }
 
 impl CallerResolver {
-    /// The origin of a call without a user.
+    /// Returns the context of a call without a user.
     pub const fn anonymous(&self) -> CallContext {
         CallContext { caller: self.connection, compresses: false, waits_since: None }
     }
 
-    /// The caller with these credentials. `user` finds their user. This grants nothing: permissions are checked for each
-    /// call.
+    /// Returns the caller for these credentials, using `user` to look up the user. This grants no access: permissions
+    /// are checked for each call.
     pub fn caller<U: Hash>(
         &self,
         credentials: impl Hash,

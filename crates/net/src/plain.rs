@@ -1,4 +1,4 @@
-//! Queries and text responses of plain HTTP, as Go's library has them.
+//! Query parsing and text responses for plain HTTP, matching Go's standard library.
 
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Response, StatusCode};
@@ -13,7 +13,7 @@ pub fn query_values<'a>(query: Option<&'a str>, name: &'a str) -> impl Iterator<
     })
 }
 
-/// A plain text response as Go's helper makes it.
+/// Builds a plain text response with the same headers as Go's helper.
 pub fn text(status: StatusCode, body: impl Into<bytes::Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::text(body));
     *response.status_mut() = status;

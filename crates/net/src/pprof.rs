@@ -17,7 +17,7 @@ use crate::plain::{query_values, set_content_type, text};
 pub const PREFIX: &str = "/debug/pprof/";
 /// Default length of a profile in seconds, as in Go.
 const DEFAULT_SECONDS: u64 = 30;
-/// Longest profile.
+/// Maximum length of a profile in seconds.
 const SECONDS_MAX: u64 = 600;
 /// The unit of CPU time in `/proc`. The kernel's interface fixes it.
 const TICK: Duration = Duration::from_millis(10);
@@ -31,7 +31,7 @@ const PROFILES: [(&str, &str); 5] = [
     ("threadcreate", "the same as goroutine"),
 ];
 
-/// Answers a path below [`PREFIX`].
+/// Serves a path below [`PREFIX`].
 pub async fn serve(name: &str, query: Option<&str>) -> Response<Body> {
     match name {
         "" => index(),
@@ -91,7 +91,7 @@ fn threads() -> BTreeMap<u64, Thread> {
     .collect()
 }
 
-/// Reads a line of `stat`. The name of the thread can have any characters, also brackets.
+/// Parses a `stat` line. The thread name can contain any character, including parentheses.
 fn parse_thread_stat(stat: &str) -> Option<Thread> {
     let (head, rest) = stat.rsplit_once(") ")?;
     let (_, name) = head.split_once('(')?;
@@ -159,7 +159,7 @@ struct Profile {
     location: Vec<Location>,
     #[prost(message, repeated, tag = "5")]
     function: Vec<Function>,
-    /// The texts of all names, which are indexes into this list. The first one is empty.
+    /// The string table. All names are indexes into it, and its first entry is empty.
     #[prost(string, repeated, tag = "6")]
     strings: Vec<String>,
     #[prost(int64, tag = "9")]
@@ -182,7 +182,7 @@ struct ValueType {
 
 #[derive(Clone, PartialEq, Message)]
 struct Sample {
-    /// The innermost first.
+    /// Location ids, innermost first.
     #[prost(uint64, repeated, tag = "1")]
     location: Vec<u64>,
     #[prost(int64, repeated, tag = "2")]

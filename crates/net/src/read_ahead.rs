@@ -1,8 +1,9 @@
-//! Reads a socket below TLS in large pieces.
+//! Buffers reads from the socket underneath TLS.
 //!
-//! rustls asks for 4 KiB at a time, which is three system calls for one large object of Kubernetes.
+//! rustls reads 4 KiB at a time, which costs three system calls for one large Kubernetes object.
 //!
-//! Invariant: a connection holds a buffer only while that has unread bytes, and then no larger one than it has filled.
+//! Invariant: a connection holds a buffer only while it contains unread bytes, and the buffer is no larger than the
+//! data that was read into it.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -12,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The most bytes of one read. Further ones stay in the kernel.
+/// Maximum size of one read. Further bytes stay in the kernel.
 const READ_BYTES_MAX: usize = 32 << 10;
 
 thread_local! {
@@ -28,7 +29,8 @@ pub struct ReadAhead<S> {
 }
 
 impl<S> ReadAhead<S> {
-    /// Reads nothing ahead before [`Self::enable`], so that a client that waits for its handshake takes no memory here.
+    /// Wraps `socket`. Read-ahead stays off until [`Self::enable`], so that a client waiting for its handshake uses no
+    /// memory here.
     pub const fn new(socket: S) -> Self {
         Self { socket, is_enabled: false, unread: Bytes::new() }
     }

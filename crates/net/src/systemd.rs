@@ -1,6 +1,6 @@
-//! Tells the init daemon that the member is ready: sends one datagram to the socket that `NOTIFY_SOCKET` names.
+//! Notifies the init daemon that the member is ready, by sending one datagram to the socket named in `NOTIFY_SOCKET`.
 //!
-//! The crate sd-notify cannot reach a socket outside of the file system, whose name begins with `@`.
+//! The sd-notify crate cannot reach an abstract socket, whose name begins with `@`.
 
 use std::ffi::OsStr;
 use std::io;
@@ -22,7 +22,7 @@ pub fn ready() {
     }
 }
 
-/// A name that begins with `@` lies outside of the file system.
+/// Sends the notification. A name that begins with `@` is an abstract socket.
 fn send(socket: &OsStr) -> io::Result<()> {
     let address = match socket.as_bytes().split_first() {
         Some((b'@', name)) => abstract_address(name)?,
@@ -31,14 +31,14 @@ fn send(socket: &OsStr) -> io::Result<()> {
     UnixDatagram::unbound()?.send_to_addr(READY, &address).map(|_| ())
 }
 
-/// The address of a socket outside of the file system.
+/// Returns the address of an abstract socket.
 #[cfg(target_os = "linux")]
 fn abstract_address(name: &[u8]) -> io::Result<SocketAddr> {
     use std::os::linux::net::SocketAddrExt as _;
     SocketAddr::from_abstract_name(name)
 }
 
-/// Only Linux has sockets outside of the file system.
+/// Only Linux has abstract sockets.
 #[cfg(not(target_os = "linux"))]
 fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
     Err(io::ErrorKind::Unsupported.into())

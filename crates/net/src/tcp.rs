@@ -13,15 +13,15 @@ use rustix::net::sockopt::{
 };
 use tokio::net::{TcpSocket, TcpStream};
 
-/// Connections the kernel keeps while the accept loop is busy.
+/// The listen backlog: how many connections the kernel queues while the accept loop is busy.
 const BACKLOG: u32 = 4096;
 /// Idle time before the first probe of a connection, and between two probes, as in etcd.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Reserves a free port: binds a socket without listening, so that another socket can still listen on the port.
+/// Reserves a free port by binding a socket without listening, so that another socket can still listen on the port.
 ///
 /// # Errors
-/// The system's reason.
+/// The host cannot be resolved, or the socket cannot be bound.
 pub fn reserve_port(host: &str) -> io::Result<(TcpSocket, u16)> {
     let socket = bind_socket(resolve(&format!("{host}:0"))?, false)?;
     let port = socket.local_addr()?.port();
@@ -38,10 +38,10 @@ pub fn canonical(remote: SocketAddr) -> SocketAddr {
     SocketAddr::new(remote.ip().to_canonical(), remote.port())
 }
 
-/// Binds `host:port` and listens there. To be called inside a runtime.
+/// Binds `host:port` and listens on it. Must be called inside a runtime.
 ///
 /// # Errors
-/// The system's reason.
+/// The address cannot be resolved or bound.
 pub fn bind(name: &str, reuse_port: bool) -> io::Result<std::net::TcpListener> {
     let address = resolve(name)?;
     if !is_unspecified(&address) {

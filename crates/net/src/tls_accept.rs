@@ -30,14 +30,14 @@ use crate::reverse_dns::{AddressVerifier, Confirmation};
 /// The timeout of a handshake, as in etcd. It includes the wait for a permit. On an address that also accepts
 /// connections without TLS, the client has the same time for its first byte.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most concurrent handshakes, for clients and for members each. Further connections wait for a permit. They cost
-/// only their socket and their ClientHello, and are dropped at the timeout.
+/// Maximum number of concurrent handshakes, counted separately for clients and peers. Further connections wait for a
+/// permit. They hold only a socket and a ClientHello, and are dropped at the timeout.
 const HANDSHAKES_MAX: usize = 1024;
-/// The most connections that wait for their ClientHello or for a permit, for clients and for members each. Beyond that,
-/// the oldest one is dropped. A real client sends its ClientHello at once.
+/// Maximum number of connections waiting for their ClientHello or a permit, counted separately for clients and peers.
+/// Beyond this, the oldest is dropped. A real client sends its ClientHello immediately.
 const PENDING_MAX: usize = 8192;
-/// Most bytes of a first message. A client that sends more is dropped. The largest real ones have two thousand bytes:
-/// they contain keys that resist quantum computers.
+/// Maximum size of a ClientHello. A client that sends more is dropped. The largest real ones, which contain
+/// post-quantum keys, are about two thousand bytes.
 const CLIENT_HELLO_BYTES_MAX: usize = 16 << 10;
 /// The response to an HTTP/1 request without TLS. It is Go's response, so that curl and browsers show the cause.
 const PLAIN_HTTP_RESPONSE: &[u8] =
@@ -59,11 +59,12 @@ struct AcceptorState {
     pending_connections: PendingConnections,
     permits: Semaphore,
     addresses: AddressVerifier,
-    /// Its name in the log.
+    /// The name of the endpoint in log messages.
     endpoint: &'static str,
 }
 
-/// An accepted client. Keep this value while its stream is in use: until then, its host names are not looked up again.
+/// An accepted client. Keep this value for as long as the stream is in use, so that the client's host names are not
+/// looked up again.
 pub struct TlsClient<S> {
     /// The decrypted stream.
     pub stream: TlsStream<S>,
@@ -75,7 +76,7 @@ pub struct TlsClient<S> {
 }
 
 impl TlsAcceptor {
-    /// `endpoint` is its name in the log, such as `client`.
+    /// Creates an acceptor. `endpoint` names it in log messages, for example `client`.
     pub fn new(tls: etched_tls::Server, endpoint: &'static str) -> Self {
         let pending_connections = PendingConnections::default();
         let permits = Semaphore::new(HANDSHAKES_MAX);
@@ -111,7 +112,7 @@ impl TlsAcceptor {
         }
     }
 
-    /// Does the handshake with a client. If it fails, logs why.
+    /// Performs the handshake with a client, and logs the reason if it fails.
     pub async fn accept<S>(&self, stream: S, remote: Option<SocketAddr>) -> Option<TlsClient<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -150,7 +151,7 @@ impl TlsAcceptor {
                 hello.while_hashed(|| started.into_stream(config)).await?
             }
         };
-        // The rest needs no more computing, but name servers may be slow.
+        // The remaining steps need little CPU, but name servers may be slow.
         drop(permit);
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let identified = match leaf {
@@ -185,7 +186,7 @@ impl TlsAcceptor {
         Ok((identity.common_name, confirmation))
     }
 
-    /// Logs a refusal. `first` has the first bytes of the client, if its first message was read completely.
+    /// Logs a rejected connection. `first` contains the client's first bytes, if its ClientHello was read completely.
     fn report(&self, refusal: &HandshakeError, remote: Option<SocketAddr>, first: &[u8]) {
         let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
         let message = format!("rejected connection on {} endpoint", self.state.endpoint);
@@ -215,13 +216,13 @@ pub fn warn_unsupported_suites(names: &[String]) {
     }
 }
 
-/// Cuts a text from a client for the log.
+/// Truncates client-supplied text for logging.
 fn truncate_for_log(text: &str) -> &str {
     const BYTES_MAX: usize = 512;
     &text[..text.floor_char_boundary(BYTES_MAX)]
 }
 
-/// Reads the first message of a client into `first`. Also returns the message itself if rustls must not see all of it.
+/// Reads the ClientHello into `first`. Also returns the parsed message if part of it must be hidden from rustls.
 async fn read_client_hello<S>(
     stream: S,
     first: &mut Vec<u8>,
@@ -272,7 +273,7 @@ struct HelloReader<S> {
 }
 
 impl<S: AsyncWrite + Unpin> HelloReader<S> {
-    /// Refuses a client that began with these bytes, with a response in its own protocol.
+    /// Rejects a client that began with these bytes, with a response in the client's protocol.
     async fn refuse(&mut self, first: &[u8]) {
         let response = match PlaintextProtocol::detect(first) {
             None => &self.alert[..],
@@ -330,7 +331,7 @@ struct PendingConnections(Mutex<WaitQueue>);
 
 #[derive(Default)]
 struct WaitQueue {
-    /// Dropping one ends its wait.
+    /// Dropping a sender cancels that connection's wait.
     waiters: BTreeMap<u64, oneshot::Sender<()>>,
     next: u64,
 }
@@ -377,12 +378,12 @@ impl Drop for PendingGuard<'_> {
     }
 }
 
-/// Why a client was refused.
+/// Why a client was rejected.
 #[derive(Debug)]
 enum HandshakeError {
-    /// It closed or reset the connection.
+    /// The client closed or reset the connection.
     Disconnected,
-    /// Its handshake failed.
+    /// The TLS handshake failed.
     Tls(rustls::Error),
     Other(String),
 }
@@ -447,7 +448,7 @@ mod tests {
         assert_eq!(began.elapsed().as_secs(), HANDSHAKE_TIMEOUT.as_secs());
     }
 
-    /// The first message of a client.
+    /// Returns a ClientHello.
     fn first_message() -> Vec<u8> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = rustls::ClientConfig::builder_with_provider(provider)
@@ -469,7 +470,7 @@ mod tests {
         }
     }
 
-    /// A socket from which nothing comes.
+    /// A socket that never receives data.
     struct Mute;
 
     impl Peek for Mute {

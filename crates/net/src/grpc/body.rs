@@ -11,7 +11,7 @@ use tonic::Status;
 
 /// The source of the messages of a streaming response.
 pub trait ChunkSource: Send {
-    /// The next framed messages as one chunk. None is the successful end.
+    /// Returns the next framed messages as one chunk, or None when the stream has ended successfully.
     fn poll_chunk(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -29,7 +29,8 @@ pub trait ChunkSource: Send {
     }
 }
 
-/// A plain response could not be completed. Its end is missing, so that no client takes it for the whole response.
+/// A plain HTTP response could not be completed. It is left unterminated, so that no client mistakes it for a complete
+/// response.
 #[derive(Debug, thiserror::Error)]
 #[error("the answer was cut short: {0}")]
 pub struct TruncatedResponse(String);
@@ -42,7 +43,7 @@ pub enum Body {
     Full(Option<Bytes>),
     /// One message and `grpc-status: 0`.
     Unary(Option<Bytes>),
-    /// The trailers of [`Body::Unary`] are due.
+    /// Only the trailers of [`Body::Unary`] remain to be sent.
     Trailers,
     /// Chunks of plain HTTP. An error ends the response early.
     Chunks(Pin<Box<dyn ChunkSource>>),

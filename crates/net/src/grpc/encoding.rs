@@ -6,7 +6,7 @@ use tonic::Status;
 
 use crate::grpc::Body;
 
-/// The compression of the requests and answers of a call.
+/// The compression of a call's requests and responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
     /// No compression.

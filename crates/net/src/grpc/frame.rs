@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::{ChunkSource, Encoding, GrpcRequestBody};
 
-/// Bytes before a message.
+/// Length of the prefix that precedes each message.
 pub const PREFIX_LEN: usize = 5;
 
 /// The highest compression ratio that gzip can reach.
@@ -35,8 +35,8 @@ pub struct ChunkedMessage {
 }
 
 impl Framed {
-    /// Makes a message whose first piece, with the prefix, is `first`. `rest` gets the number of missing bytes, and
-    /// makes the source of the other pieces.
+    /// Creates a chunked message. `first` is the first chunk, including the prefix. `rest` receives the number of
+    /// remaining bytes, and returns the source of the other chunks.
     pub fn chunked<S: ChunkSource + 'static>(first: Bytes, rest: impl FnOnce(usize) -> S) -> Self {
         let left = declared_len(&first) - first.len();
         if left == 0 {
@@ -50,7 +50,7 @@ impl Framed {
         }
     }
 
-    /// Gives a large message a short form that stands for it.
+    /// Attaches a summary to a large message, to be used in its place.
     #[must_use]
     pub fn with_summary(mut self, summary: Bytes) -> Self {
         if let Self::Large(large) = &mut self {
@@ -59,7 +59,7 @@ impl Framed {
         self
     }
 
-    /// The message without its prefix. For a large one, that is its short form, which may be empty.
+    /// Returns the message without its prefix. For a large message, returns its summary, which may be empty.
     pub fn summary(&self) -> Bytes {
         match self {
             Self::Whole(bytes) => bytes.slice(PREFIX_LEN..),
@@ -85,7 +85,7 @@ impl Framed {
         matches!(self, Self::Large(_))
     }
 
-    /// Bytes with the prefix.
+    /// Returns the length, including the prefix.
     #[allow(clippy::len_without_is_empty, reason = "there is always a prefix")]
     pub fn len(&self) -> usize {
         match self {
@@ -100,7 +100,7 @@ impl Framed {
     }
 }
 
-/// Bytes of a message with its prefix, as the prefix says.
+/// Returns the length that the prefix declares, plus the length of the prefix.
 fn declared_len(first: &[u8]) -> usize {
     PREFIX_LEN + (&first[1..PREFIX_LEN]).get_u32() as usize
 }
@@ -128,7 +128,7 @@ impl GzipMessage {
         Ok(self)
     }
 
-    /// The message.
+    /// Finishes compression, and returns the framed message.
     pub fn finish(self) -> Result<Framed, Status> {
         let mut out = self.0.finish().map_err(compression_error)?;
         let length = (out.len() - PREFIX_LEN) as u32;
@@ -138,7 +138,7 @@ impl GzipMessage {
     }
 }
 
-/// Bytes compressed, for plain HTTP.
+/// Compresses `bytes` without gRPC framing, for plain HTTP.
 pub fn gzip(bytes: &[u8]) -> Result<Bytes, Status> {
     let compressed = GzipMessage::default().push(bytes)?.finish()?;
     Ok(compressed.into_bytes().slice(PREFIX_LEN..))
@@ -148,7 +148,7 @@ fn compression_error(error: std::io::Error) -> Status {
     Status::internal(format!("gzip: {error}"))
 }
 
-/// Encodes one message into a buffer of its own.
+/// Encodes one message into a new buffer.
 pub fn frame(message: &(impl Wire + ?Sized)) -> Framed {
     let mut out = BytesMut::with_capacity(PREFIX_LEN + message.wire_len());
     push_frame(message, &mut out);
@@ -165,7 +165,7 @@ pub fn push_frame(message: &(impl Wire + ?Sized), out: &mut BytesMut) {
 /// How much of a message has arrived.
 #[derive(Debug, Clone, Copy)]
 pub struct ReceiveProgress {
-    /// Bytes that the whole message needs at most.
+    /// Upper bound on the size of the whole message.
     pub expected: usize,
     pub received: usize,
 }
@@ -176,12 +176,12 @@ impl ReceiveProgress {
     }
 }
 
-/// Cuts a request's body into messages.
+/// Splits a request body into messages.
 pub struct MessageReader {
     body: GrpcRequestBody,
-    /// The last received bytes, if they are not read yet. Messages that are complete there are not copied.
+    /// The unread part of the latest chunk. Messages that lie entirely within it are not copied.
     chunk: Bytes,
-    /// The beginning of a message, from earlier chunks. If it is not empty, `chunk` is.
+    /// The start of a message, from earlier chunks. At most one of `buffer` and `chunk` is non-empty.
     buffer: BytesMut,
     encoding: Encoding,
     limit: usize,
@@ -189,7 +189,7 @@ pub struct MessageReader {
 }
 
 impl MessageReader {
-    /// Messages above `limit` bytes are refused before they are read.
+    /// Creates a reader that rejects messages larger than `limit` bytes before reading them.
     pub fn new(body: GrpcRequestBody, encoding: Encoding, limit: usize) -> Self {
         Self { body, chunk: Bytes::new(), buffer: BytesMut::new(), encoding, limit, ended: false }
     }
@@ -202,7 +202,7 @@ impl MessageReader {
         self.next_with_capacity(|_, _| Poll::Ready(Ok(()))).await
     }
 
-    /// Like [`Self::next`], but reads only while the callback reports capacity. Meanwhile flow control holds the client
+    /// Like [`Self::next`], but reads only while the callback reports capacity. Otherwise flow control holds the client
     /// back. The JSON gateway reserves capacity for its messages itself.
     pub fn next_with_capacity(
         &mut self,
@@ -212,8 +212,8 @@ impl MessageReader {
         cooperative(std::future::poll_fn(move |cx| self.poll_next(cx, &mut poll_capacity)))
     }
 
-    /// To be called if the caller stops waiting for [`Self::next`]. From then on, messages of the client do not wait in
-    /// the connection.
+    /// Must be called when the caller stops waiting for [`Self::next`]. Incoming messages are then buffered here
+    /// instead of in the connection.
     pub fn pause(&self) {
         self.body.pause();
     }
@@ -327,7 +327,7 @@ pub fn too_large(length: usize, limit: usize) -> Status {
     ))
 }
 
-/// Reads at most one byte above the limit, so that a small message cannot become a huge one.
+/// Decompresses at most `limit + 1` bytes, so that a small message cannot expand without bound.
 fn unzip(message: &[u8], limit: usize) -> Result<Bytes, Status> {
     let mut out = Vec::new();
     GzDecoder::new(message).take(limit as u64 + 1).read_to_end(&mut out).map_err(|error| {

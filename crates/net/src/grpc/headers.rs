@@ -9,8 +9,8 @@ use tonic::Status;
 use super::{Body, Encoding, error};
 use crate::http2::spelling;
 
-/// The headers of a request that this server uses, found in one pass. The checks come later and in etcd's order,
-/// because only the first error is answered.
+/// The request headers that this server uses, collected in one pass. They are validated later, in etcd's order, because
+/// only the first error is returned.
 pub struct GrpcHeaders<'a> {
     method: &'a Method,
     content_type: &'a [u8],
@@ -31,7 +31,8 @@ pub struct GrpcHeaders<'a> {
 }
 
 impl<'a> GrpcHeaders<'a> {
-    /// Reads the headers of `request`. If a header comes twice, the first one counts, but for timeouts the last one.
+    /// Reads the headers of `request`. If a header is repeated, the first value wins, except for timeouts, where the
+    /// last one does.
     pub fn new<B>(request: &'a Request<B>) -> Self {
         let mut head = Self {
             method: request.method(),
@@ -88,8 +89,8 @@ impl<'a> GrpcHeaders<'a> {
         }
     }
 
-    /// The error of a request that is refused before its service is known. With `needs_host` the request must name a
-    /// host: etcd's gRPC library requires that on connections that it does not share with HTTP.
+    /// Returns the error response for a request that is rejected before routing. If `needs_host` is set, the request
+    /// must name a host. etcd's gRPC library requires this on connections that it does not share with HTTP.
     pub fn rejection(&self, needs_host: bool) -> Option<Response<Body>> {
         let (code, status) = self.check(needs_host).err()?;
         let mut response = error(&status);
@@ -163,7 +164,7 @@ fn subtype(content_type: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Up to eight digits and a unit.
+/// Parses a timeout: up to eight digits and a unit.
 fn parse_timeout(text: &str) -> Result<Duration, String> {
     if text.len() < 2 {
         return Err(format!("transport: timeout string is too short: {text:?}"));
@@ -187,7 +188,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A `grpc-timeout` of at least this long, in eight digits.
+/// Formats a `grpc-timeout` value, rounding up to fit into eight digits.
 pub fn format_timeout(timeout: Duration) -> String {
     const COUNT_MAX: u128 = 99_999_999;
     let units =

@@ -27,7 +27,7 @@ impl MethodKind {
 }
 
 impl Method {
-    /// Whether a learner answers this method. It answers only those ranges that are not linearizable.
+    /// Whether a learner serves this method. For Range, a learner serves only serializable requests.
     pub fn is_allowed_on_learner(self) -> bool {
         matches!(self, Self::Status | Self::Snapshot | Self::Range)
     }
@@ -145,7 +145,7 @@ impl Method {
         METHODS[self as usize].1
     }
 
-    /// Whether messages stream.
+    /// Returns whether the method is unary or streaming.
     pub fn kind(self) -> MethodKind {
         METHODS[self as usize].3
     }

@@ -38,7 +38,7 @@ struct Counters {
     received: AtomicU64,
     sent: AtomicU64,
     handled: [AtomicU64; CODES.len()],
-    /// Number of calls by the first bucket that they fit into. The last bucket has all slower ones.
+    /// Number of calls per bucket, not cumulative. The last bucket counts all slower calls.
     handling: [AtomicU64; HANDLING_BUCKETS_MS.len() + 1],
     handling_ns: AtomicU64,
 }
@@ -86,7 +86,7 @@ impl MethodCounters {
         self.counters(method).sent.fetch_add(messages, Ordering::Relaxed);
     }
 
-    /// Writes all metrics. Handling times only with `extensive`.
+    /// Writes all metrics. Handling times are included only if `extensive` is set.
     pub fn render(&self, text: &mut String, extensive: bool) {
         self.render_family(
             text,

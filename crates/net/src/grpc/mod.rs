@@ -1,7 +1,7 @@
 //! gRPC framing, statuses and the method table.
 //!
-//! All calls pass through this code, also those that tonic's generated services serve. It has etcd's texts for bad
-//! input, and can send a message in parts (`docs/decisions/0001-own-grpc-framing.md`).
+//! All calls pass through this code, including those served by tonic's generated services. It returns etcd's error
+//! messages for bad input, and can send a message in chunks (`docs/decisions/0001-own-grpc-framing.md`).
 
 mod body;
 mod encoding;
@@ -34,8 +34,9 @@ use tonic::Status;
 
 /// A health check with this header gets "no leader" from a member that cannot serve, whatever the cause. etcd ignores it.
 pub const FITNESS_PROBE: &str = "etched-fitness-probe";
-/// A member repeats this header of a watch request, to say that no progress response overtakes an event. The gRPC proxy
-/// sets it. Its progress requests are not always those of a client, so they open no progress window.
+/// The gRPC proxy sets this header on a watch request. A member echoes it to promise that no progress response
+/// overtakes an event. The proxy also sends progress requests for itself, so its requests do not open a progress
+/// window.
 pub const ORDERED_PROGRESS: &str = "etched-ordered-progress";
 
 /// A response that is only a status.
@@ -47,7 +48,7 @@ pub fn error(status: &Status) -> Response<Body> {
     response
 }
 
-/// A successful response of one message. The later parts of a large message end at `deadline`.
+/// Builds a successful response with one message. Sending a chunked message stops at `deadline`.
 pub fn unary(message: Framed, encoding: Encoding, deadline: Option<Instant>) -> Response<Body> {
     let mut response = match message.into_parts() {
         (whole, None) => Response::new(Body::unary(whole)),

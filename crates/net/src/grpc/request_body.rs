@@ -23,7 +23,7 @@ impl GrpcRequestBody {
         matches!(self, Self::Gateway(_))
     }
 
-    /// Called when the reader does something else before it reads on, see [`RequestBody::pause`].
+    /// Called when the reader stops waiting in order to do other work. See [`RequestBody::pause`].
     pub(super) fn pause(&self) {
         if let Self::Connection(body) = self {
             body.pause();

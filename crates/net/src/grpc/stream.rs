@@ -32,7 +32,7 @@ pub fn stream(
     response
 }
 
-/// A first chunk, then the others.
+/// Yields `first`, then the chunks of `rest`.
 pub(super) struct PrefixedSource {
     first: Option<Bytes>,
     rest: Pin<Box<dyn ChunkSource>>,

@@ -1,15 +1,15 @@
-//! The streams of a connection that the server no longer reads.
+//! Tracks the streams of a connection that the server no longer reads.
 //!
-//! The library ignores their DATA frames. But it charges each small one to the budget of the connection, and never gives
-//! that back. So the filter discards these frames, and the client gets their bytes back in a WINDOW_UPDATE.
+//! h2 ignores their DATA frames, but charges each small frame to the connection's budget and never refunds it. The
+//! filter therefore discards these frames, and returns their flow-control credit to the client in a WINDOW_UPDATE.
 
 use std::collections::BTreeSet;
 
-/// At least this many of the latest streams are remembered. The frames of earlier streams go to the library.
+/// Minimum number of recent streams that are remembered. Frames of older streams are passed to h2.
 const STREAMS_MAX: usize = 4096;
-/// The library charges only for payloads below 256 bytes. Padding can add as much again.
+/// h2 charges only for payloads below 256 bytes. Padding can add another 256.
 const SMALL_FRAME_MAX: usize = 512;
-/// Discarded bytes that are worth a WINDOW_UPDATE. The window of a connection is hundreds of times as large.
+/// Number of discarded bytes that triggers a WINDOW_UPDATE. The connection window is hundreds of times larger.
 const REFUND_MIN: u32 = 16 << 10;
 
 #[derive(Debug, Default)]

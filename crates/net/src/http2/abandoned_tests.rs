@@ -19,7 +19,7 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
 const END_HEADERS: u8 = 4;
-/// As long as the request that renews a lease.
+/// A message of the same length as a lease renewal.
 const RENEWAL: [u8; 15] = [0; 15];
 
 /// Reads a message, looks for another one, and ends the call.

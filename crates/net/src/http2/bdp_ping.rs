@@ -1,12 +1,14 @@
-//! Delays the response to the ping with which gRPC for Go measures the bandwidth-delay product (BDP) of a connection.
+//! Delays the acknowledgement of the ping that grpc-go uses to measure a connection's bandwidth-delay product (BDP).
 //!
-//! Such a client sends this ping whenever it gets data, unless its last one has no response yet. So at low rates, each
-//! request would wake the server once more (`docs/decisions/0088-what-a-write-costs-at-low-rates.md`). The client has
-//! no timeout for this ping. It uses the response only to enlarge its window, when the window is nearly full.
+//! grpc-go sends this ping whenever it receives data, unless the previous ping is still unacknowledged. At low request
+//! rates, each request would therefore wake the server a second time
+//! (`docs/decisions/0088-what-a-write-costs-at-low-rates.md`). The client has no timeout for this ping. It uses the
+//! acknowledgement only to enlarge its window when the window is nearly full.
 //!
-//! Invariants: all other pings are answered at once, and all pings in their order. At most one ping is kept.
+//! Invariants: all other pings are acknowledged immediately, and all pings are acknowledged in order. At most one ping
+//! is deferred.
 
-/// The whole frame.
+/// The complete frame of grpc-go's BDP ping.
 pub(super) const FRAME: &[u8] = &[0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
 
 /// A ping is acknowledged once the server has written this many bytes since the last acknowledgement. This is a quarter
@@ -17,7 +19,7 @@ pub(super) const WRITTEN_BYTES_MIN: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub(super) struct BdpPing {
     is_deferred: bool,
-    /// Bytes that were written since the last response.
+    /// Bytes written since the last acknowledgement.
     written: usize,
 }
 
@@ -27,7 +29,7 @@ impl BdpPing {
         self.written = self.written.saturating_add(bytes);
     }
 
-    /// Whether the kept ping has to be passed on now, before the next frame. `is_ping` describes that frame.
+    /// Whether the deferred ping must be passed on before the next frame. `is_ping` says whether that frame is a ping.
     pub(super) fn try_release(&mut self, is_ping: bool) -> bool {
         let releases = self.is_deferred && (is_ping || self.written >= WRITTEN_BYTES_MIN);
         if releases {
@@ -36,7 +38,7 @@ impl BdpPing {
         releases
     }
 
-    /// Whether the ping at the beginning of `bytes` is kept.
+    /// Defers the ping at the start of `bytes` if possible, and returns whether it did.
     pub(super) fn try_defer(&mut self, bytes: &[u8]) -> bool {
         if !bytes.starts_with(FRAME) {
             return false;

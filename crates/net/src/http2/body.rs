@@ -5,11 +5,12 @@
 //!    ^                                                                     │
 //!    └────────────── capacity for more, once it was asked for ─────────────┘
 //! ```
-//! The library stores each frame separately, and ends a connection on which too many small ones wait. So this module
-//! takes each frame out at once and keeps the bytes in one piece until the service asks for them. The client's window
-//! still limits them, because it grows only when the service takes bytes.
 //!
-//! The library wakes the service when that waits for bytes, and otherwise the task of the exchange.
+//! h2 stores each frame separately, and closes a connection that has too many small frames queued. This module
+//! therefore drains each frame immediately, and buffers the bytes contiguously until the service reads them. Flow
+//! control still bounds the buffer, because capacity is released only when the service reads.
+//!
+//! h2 wakes the service if it is waiting for data, and otherwise wakes the exchange's task.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,12 +32,12 @@ pub enum RequestBody {
     Streaming(BodyReader),
 }
 
-/// The reader of a body. Dropping it releases the stream. It has a lock only because the sources of responses, which may
-/// have a reader, must be `Send`.
+/// The reader of a body. Dropping it releases the stream. The lock exists only because response sources, which may own
+/// a reader, must be `Send`.
 #[derive(Debug)]
 pub struct BodyReader(Arc<Mutex<RecvBuffer>>);
 
-/// The handle of the exchange's task to the request's body.
+/// The handle through which the exchange's task drains the request body.
 #[derive(Debug, Clone)]
 pub(super) struct BodyReceiver(Arc<Mutex<RecvBuffer>>);
 
@@ -50,16 +51,16 @@ struct RecvBuffer {
     rest: BytesMut,
     /// The error of the stream, until the reader gets it.
     error: Option<h2::Error>,
-    /// The task of the exchange. It is woken while the reader is busy.
+    /// Wakes the exchange's task, which drains the stream while the reader is busy.
     task: Option<Waker>,
-    /// Whether the reader waits and is woken.
+    /// Whether the reader is waiting for data, and so is the task that h2 wakes.
     is_awaited: bool,
-    /// Whether the reader has got any bytes. If it asks for more after that, the stream gets its full window.
+    /// Whether the reader has received any bytes. If it then asks for more, the stream gets its full window.
     has_read: bool,
     has_full_window: bool,
-    /// The bytes that the reader has got.
+    /// Number of bytes returned to the reader.
     read: usize,
-    /// The unread bytes that `opener` knows of.
+    /// Number of unread bytes last reported to `opener`.
     unread: usize,
     opener: WindowOpener,
 }
@@ -102,7 +103,7 @@ impl RequestBody {
         (Self::Streaming(BodyReader(Arc::clone(&recv_buf))), Some(BodyReceiver(recv_buf)))
     }
 
-    /// To be called if a waiting reader does something else first. From then on, received bytes are kept here.
+    /// Must be called when a waiting reader turns to other work. Incoming bytes are then buffered here.
     pub fn pause(&self) {
         if let Self::Streaming(reader) = self {
             reader.0.lock().pause();
@@ -122,7 +123,7 @@ impl RequestBody {
 }
 
 impl RecvBuffer {
-    /// Called when the reader does something else before it reads on.
+    /// Hands the draining of the stream over to the exchange's task while the reader is busy.
     fn pause(&mut self) {
         self.is_awaited = false;
         if let Some(task) = self.task.take() {
@@ -147,7 +148,7 @@ fn release(stream: &mut RecvStream, bytes: usize) {
 }
 
 impl BodyReceiver {
-    /// Takes the received bytes. To be called whenever the task of the exchange runs.
+    /// Buffers the received bytes. Must be called whenever the exchange's task is polled.
     pub(super) fn poll(&self, cx: &mut Context<'_>) {
         let mut recv_buf = self.0.lock();
         if !recv_buf.task.as_ref().is_some_and(|task| task.will_wake(cx.waker())) {
@@ -161,7 +162,7 @@ impl BodyReceiver {
 }
 
 impl RecvBuffer {
-    /// Takes all bytes from the library. The task of `cx` is woken when there are more.
+    /// Drains all bytes from h2, and registers `cx` to be woken when more arrive.
     fn drain_stream(&mut self, cx: &mut Context<'_>) {
         while let Some(stream) = &mut self.stream {
             match stream.poll_data(cx) {

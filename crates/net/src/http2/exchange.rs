@@ -15,14 +15,14 @@ use tonic::Code;
 use super::body::BodyReceiver;
 use crate::grpc::{Body, PREFIX_LEN};
 
-/// A response with this extension is not sent. Its stream is reset, as one that the server has not processed.
+/// A response with this extension is not sent. Its stream is reset with REFUSED_STREAM instead.
 #[derive(Debug, Clone, Copy)]
 pub struct RefusedStream;
 
 /// Why an exchange ended early. The client knows the reason.
 type StreamError = h2::Error;
 
-/// Waits for the response and sends it. Ends early when the client does not want it any more.
+/// Waits for the response and sends it. Returns early if the client cancels the request.
 pub(super) async fn run(
     response_future: impl Future<Output = Response<Body>>,
     mut respond: SendResponse<Bytes>,
@@ -85,7 +85,7 @@ fn is_headers_only(body: &Body) -> bool {
 struct SendBody {
     stream: SendStream<Bytes>,
     body: Body,
-    /// Data that waits until the client has capacity.
+    /// Data waiting for flow-control capacity.
     waiting: Option<Bytes>,
     /// The position in the messages of a stream.
     position: MessagePosition,
@@ -130,8 +130,8 @@ impl Future for SendBody {
                         if matches!(this.body, Body::Stream(_)) {
                             this.position.advance(&data);
                         }
-                        // This reserves only one byte. All streams share the client's window, and none may keep a part
-                        // of it that it cannot fill at once.
+                        // Reserve only one byte. All streams share the client's window, so none may hold capacity that
+                        // it cannot use immediately.
                         this.stream.reserve_capacity(1);
                         this.waiting = Some(data);
                     }
@@ -183,7 +183,7 @@ pub struct MessagePosition {
     /// The received part of the next message's prefix.
     prefix: [u8; PREFIX_LEN],
     prefix_len: usize,
-    /// Missing bytes of the present message.
+    /// Remaining bytes of the current message.
     remaining: usize,
 }
 

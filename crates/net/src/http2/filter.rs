@@ -1,23 +1,23 @@
-//! A filter in front of the HTTP/2 library. It changes requests that the library would refuse although etcd accepts
-//! them.
+//! A filter in front of the h2 library. It rewrites requests that etcd accepts but h2 would reject.
 //!
 //! ```text
 //! socket ──> frames ──┬─ as they are ────────────────────────────────> library
 //!                     ├─ empty data ──> left out
-//!                     ├─ small data that nobody reads ──> left out, see `abandoned`
+//!                     ├─ small data on an unread stream ──> left out, see `abandoned`
 //!                     ├─ the acknowledgement of our own settings ──> left out, see `wide_windows`
 //!                     ├─ a ping that can wait ──> kept, see `bdp_ping`
 //!                     └─ headers ──> followed ──┬─ fine: as they are ─> library
 //!                                               └─ odd: rewritten ────> library
 //! ```
-//! The library refuses requests whose `:authority` is no host, and ends a connection at its hundredth empty frame. It
-//! has no settings for that. This filter writes the headers of such a request again in a form that the library accepts.
-//! From then on it writes all headers of that connection, because the library no longer knows the client's compression
-//! table. The authority becomes the field `host`.
 //!
-//! Invariants: bytes that need no change are not copied, unless they follow changed bytes. Headers are kept back only
-//! while they are incomplete, and at most [`CONTINUATIONS_MAX`] frames are. Frames that cannot be read pass unchanged,
-//! and so does everything after them, because the library ends the connection for them.
+//! h2 rejects requests whose `:authority` is not a valid host, and closes a connection at the hundredth empty frame.
+//! Neither is configurable. The filter re-encodes the headers of such a request in a form that h2 accepts, with the
+//! authority as the `host` header. From then on it re-encodes all headers on that connection, because h2's HPACK table
+//! no longer matches the client's.
+//!
+//! Invariants: unchanged bytes are not copied, unless they follow changed bytes. Headers are buffered only while
+//! incomplete, and for at most [`CONTINUATIONS_MAX`] frames. Malformed frames and everything after them pass through
+//! unchanged, because h2 closes the connection when it reads them.
 
 use std::borrow::Cow;
 
@@ -26,17 +26,17 @@ use super::hpack::{DynamicTable, FieldValidity, HEADERS_BYTES_MAX, Malformed};
 use super::spelling;
 use super::windows::WindowOpener;
 
-/// The first bytes of a client, before all frames.
+/// The connection preface, which a client sends before any frame.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Bytes before a frame's payload.
+/// Length of a frame header.
 pub(super) const FRAME_HEADER_LEN: usize = 9;
-/// Bytes of the largest frame that a client may send.
+/// Maximum size of a frame from a client.
 const FRAME_BYTES_MAX: usize = 16 << 10;
-/// Frames that may continue a request's headers before the last one; the library ends the connection for one more.
+/// Maximum number of CONTINUATION frames before the final one. h2 closes the connection if there are more.
 const CONTINUATIONS_MAX: usize = HEADERS_BYTES_MAX as usize / FRAME_BYTES_MAX * 5 / 4;
 
-/// Most bytes of a frame's beginning that may be read more than once.
+/// Maximum size of a partial frame that may be scanned more than once.
 const REREAD_BYTES_MAX: usize = 1 << 10;
 
 const DATA: u8 = 0;
@@ -51,10 +51,10 @@ const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 0x20;
-/// Bytes of a priority before the headers.
+/// Length of the priority fields that precede a header block.
 const PRIORITY_BYTES: usize = 5;
 
-/// A block that the library refuses without ending the connection: a field before the method.
+/// A header block that h2 rejects with a stream error rather than a connection error: a regular field before `:method`.
 const STREAM_ERROR_BLOCK: &[u8] = &[0x90, 0x82];
 /// A block that is not valid.
 const MALFORMED_BLOCK: &[u8] = &[0x80];
@@ -65,13 +65,13 @@ pub(super) struct Filter {
     opener: WindowOpener,
     table: DynamicTable,
     pub(super) bdp_ping: BdpPing,
-    /// Missing bytes of a frame that passes.
+    /// Remaining bytes of the frame that is being passed through.
     pass_bytes: usize,
     /// Incomplete frames.
     held: Vec<u8>,
-    /// How many bytes are needed before the frame can be judged.
+    /// Number of bytes needed before the frame can be classified.
     needed_bytes: usize,
-    /// Whether all headers are rewritten, because the library does not know the client's table.
+    /// Whether all headers are rewritten, because h2's HPACK table no longer matches the client's.
     rewrites: bool,
     /// Whether everything passes, because the connection is about to end.
     is_bypassed: bool,
@@ -92,7 +92,7 @@ impl Default for Filter {
     }
 }
 
-/// What happens to the first frame of some bytes.
+/// What to do with the first frame in a buffer.
 enum FrameAction {
     /// Pass this many bytes through. Some of them may not have arrived yet.
     Pass(usize),
@@ -135,14 +135,14 @@ impl Filter {
         Self { opener, ..Self::default() }
     }
 
-    /// Takes out the kept beginning of a frame, if it is short. The caller passes it again together with the next
+    /// Removes and returns the buffered partial frame, if it is short. The caller feeds it back together with the next
     /// bytes, which then need not be copied.
     pub(super) fn take_partial_frame(&mut self, capacity: usize) -> Option<Vec<u8>> {
         let is_short = (1..=REREAD_BYTES_MAX.min(capacity / 2)).contains(&self.held.len());
         is_short.then(|| std::mem::take(&mut self.held))
     }
 
-    /// Keeps these bytes again, because no further ones have arrived.
+    /// Puts the partial frame back, because no more bytes have arrived.
     pub(super) fn restore_partial_frame(&mut self, held: Vec<u8>) {
         self.held = held;
     }
@@ -240,7 +240,8 @@ impl Filter {
         FrameAction::Skip(length)
     }
 
-    /// As [`Self::bypass`], for the wrong frame that begins at `at`. The library would go on until that frame is complete.
+    /// Like [`Self::bypass`], for the invalid frame that starts at `at`. h2 would keep reading until that frame is
+    /// complete.
     fn bypass_after(
         &mut self,
         head: FrameHeader,
@@ -256,11 +257,11 @@ impl Filter {
         }
     }
 
-    /// Stops filtering, because the library ends the connection for the next bytes.
+    /// Stops filtering, because the next bytes will make h2 close the connection.
     fn bypass(&mut self, head: FrameHeader, out: &mut Vec<u8>) -> FrameAction {
         self.is_bypassed = true;
         if self.rewrites {
-            // The library must not read it with a table that is not the client's.
+            // h2 must not decode the block with a table that differs from the client's.
             let head = FrameHeader {
                 length: MALFORMED_BLOCK.len(),
                 kind: HEADERS,
@@ -305,7 +306,7 @@ impl Filter {
             };
             continuations += 1;
         }
-        // This comes only now, because a client may send the frames one by one.
+        // Parse only now, because a client may send the frames one at a time.
         let Some(fields) = header_block(first, &bytes[payload_of_first]) else {
             return self.bypass(first, out);
         };
@@ -352,7 +353,7 @@ fn rewrite(table: &mut DynamicTable, block: &[u8]) -> Vec<u8> {
     let mut host = None;
     let mut has_host = false;
     if has_misplaced_pseudo_header(table, block) {
-        // With the authority as the field `host`, the order might no longer be wrong.
+        // Moving the authority to the `host` header could hide the invalid order.
         return STREAM_ERROR_BLOCK.to_vec();
     }
     table.replay_block(block, |name, value, validity| match (name, validity) {
@@ -379,7 +380,7 @@ fn rewrite(table: &mut DynamicTable, block: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Whether a pseudo-header follows a regular field, or an authority follows another one. etcd refuses such a request.
+/// Whether a pseudo-header follows a regular field, or `:authority` is repeated. etcd rejects such a request.
 fn has_misplaced_pseudo_header(table: &mut DynamicTable, block: &[u8]) -> bool {
     let mut has_regular = false;
     let mut has_authority = false;
@@ -413,7 +414,7 @@ fn write_length(length: usize, out: &mut Vec<u8>) {
     out.push(rest as u8);
 }
 
-/// Appends the frames of a request whose first one was `first`.
+/// Appends `fields` as a HEADERS frame and any CONTINUATION frames. `first` is the request's original first frame.
 fn write_headers(first: FrameHeader, priority: &[u8], mut fields: &[u8], out: &mut Vec<u8>) {
     let priority = if first.has_flag(PRIORITY) { &priority[..PRIORITY_BYTES] } else { &[] };
     let mut head = FrameHeader { flags: first.flags & (END_STREAM | PRIORITY), ..first };

@@ -1,7 +1,7 @@
-//! Waits for the first request of a connection without answering its handshake.
+//! Waits for the first request of a connection without completing the HTTP/2 handshake.
 //!
-//! A gRPC client that balances its calls uses a connection only after the server's SETTINGS frame, so it sends no request
-//! here. Other clients, such as curl and Prometheus, send their request at once.
+//! A load-balancing gRPC client uses a connection only after the server's SETTINGS frame, so it sends no request here.
+//! Other clients, such as curl and Prometheus, send their request immediately.
 
 use std::io;
 
@@ -12,14 +12,14 @@ use crate::gather_writes::BufferedSocket;
 
 const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS_FRAME: u8 = 1;
-/// Most bytes before the first request. A client that sends more is dropped.
+/// Maximum number of bytes before the first request. A client that sends more is dropped.
 const BYTES_MAX: usize = 4 << 10;
 
-/// Waits until a connection that begins with the preface has a request. False if it ends first. The next reader still gets
-/// all bytes, also if this future is dropped.
+/// Waits for a request on a connection that begins with the preface. Returns false if the connection ends first. No
+/// bytes are consumed, even if this future is dropped.
 ///
 /// # Errors
-/// The error of the read.
+/// Reading from the socket fails.
 pub async fn first_request<S: AsyncRead + Unpin>(socket: &BufferedSocket<S>) -> io::Result<bool> {
     let mut offset = PREFACE.len();
     while offset <= BYTES_MAX {

@@ -1,30 +1,30 @@
-//! Decodes the headers of a client, with its compression table (HPACK, RFC 7541).
+//! Decodes a client's header blocks (HPACK, RFC 7541).
 //!
-//! This keeps the table of a client, so that any block can be read. It says which blocks the HTTP/2 library would
-//! refuse although etcd's library accepts them. Blocks that it cannot read are refused by the library too.
+//! The decoder tracks the client's dynamic table, so that it can decode any block. It reports the blocks that etcd's
+//! library accepts but h2 would reject. h2 also rejects every block that this decoder cannot read.
 //!
-//! If its fields are needed, a block is read twice. So its changes to the table can be undone, and entries that it
-//! removes stay in memory until its end.
+//! A block is decoded a second time if its fields are needed. Its changes to the table can therefore be undone, and the
+//! entries that it evicts stay in memory until the block is finished.
 
 use http::uri::{Authority, PathAndQuery, Scheme};
 
 use super::huffman;
 use super::spelling::ESCAPE;
 
-/// Bytes of headers of one request.
+/// Maximum size of the headers of one request.
 pub(super) const HEADERS_BYTES_MAX: u32 = 1 << 20;
-/// Bytes of the table, which a client may make smaller.
+/// Maximum size of the dynamic table. A client may choose a smaller size.
 const TABLE_BYTES_MAX: usize = 4096;
 /// Size that is counted for an entry in addition to its name and value.
 const ENTRY_OVERHEAD: usize = 32;
-/// Most bytes of removed entries that stay in memory between two blocks.
+/// Maximum number of bytes of evicted entries kept in memory between blocks.
 const EVICTED_BYTES_MAX: usize = 4096;
-/// Most removed entries that stay, because entries may be empty.
+/// Maximum number of evicted entries kept. The byte limit is not enough, because entries may be empty.
 const EVICTED_ENTRIES_MAX: usize = 128;
-/// The library ends the connection if the fields of a block have more bytes.
+/// h2 closes the connection if the fields of a block exceed this size.
 const FIELDS_BYTES_MAX: usize = 4 * HEADERS_BYTES_MAX as usize;
 
-/// The fields that need no entry.
+/// HPACK's static table.
 const STATIC_TABLE: [(&str, &str); 61] = [
     (":authority", ""),
     (":method", "GET"),
@@ -89,14 +89,14 @@ const STATIC_TABLE: [(&str, &str); 61] = [
     ("www-authenticate", ""),
 ];
 
-/// What the HTTP/2 library does with a field.
+/// How h2 treats a header field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FieldValidity {
-    /// It accepts the field, or refuses the request as etcd's library does.
+    /// h2 accepts the field, or rejects the request as etcd's library does.
     Accepted,
-    /// It refuses the request, but etcd's library accepts it.
+    /// h2 rejects the request, but etcd's library accepts it.
     NeedsRewrite,
-    /// It ends the connection, but etcd's library only refuses the request.
+    /// h2 closes the connection, but etcd's library only rejects the request.
     Invalid,
 }
 
@@ -111,7 +111,7 @@ pub(super) struct DynamicTable {
     bytes: Vec<u8>,
     entries: Vec<Entry>,
     state: State,
-    /// Before the last block.
+    /// The state before the last block.
     before: State,
 }
 
@@ -121,7 +121,7 @@ struct State {
     /// Lengths of `bytes` and `entries`.
     bytes: usize,
     entries: usize,
-    /// The first entry that is not removed.
+    /// Index of the first entry that has not been evicted.
     first: usize,
     /// The counted size of all entries.
     size: usize,
@@ -168,7 +168,7 @@ impl DynamicTable {
         debug_assert!(read.is_ok(), "it could be read before");
     }
 
-    /// Drops removed entries, and the memory of a large block. To be called after each block.
+    /// Frees evicted entries, and the memory used by a large block. Must be called after each block.
     pub(super) fn drop_evicted(&mut self) {
         let evicted = self.state.first;
         let bytes = self.entries.get(evicted).map_or(self.bytes.len(), |entry| entry.start);
@@ -288,7 +288,7 @@ impl DynamicTable {
         self.evict_to(size);
     }
 
-    /// Removes the oldest entries until the others have at most `size`.
+    /// Evicts the oldest entries until the table's size is at most `size`.
     fn evict_to(&mut self, size: usize) {
         while self.state.size > size {
             let oldest = self.entries[self.state.first];
@@ -346,7 +346,7 @@ fn classify_field(name: &[u8], value: &[u8]) -> FieldValidity {
     }
 }
 
-// Most values can be judged at once. The others are judged by the library that makes URIs, which needs a copy.
+// Fast paths for common values. Other values are checked by the URI parser, which needs a copy.
 
 fn is_plain_host(value: &[u8]) -> bool {
     let mut parts = value.splitn(2, |byte| *byte == b':');
@@ -375,7 +375,7 @@ fn is_token(byte: &u8) -> bool {
 }
 
 fn is_token_in_lower_case(byte: &u8) -> bool {
-    // The library takes quotes in names, too.
+    // h2 also accepts double quotes in names.
     is_token(byte) && !byte.is_ascii_uppercase() || *byte == b'"'
 }
 

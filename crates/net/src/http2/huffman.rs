@@ -43,7 +43,7 @@ const LENGTHS: [(u32, &[u8]); 21] = [
 /// Bits of the longest code.
 const CODE_BITS_MAX: u32 = 30;
 
-/// For each length, the next code after those of this length, in the upper bits of a word.
+/// For each length, the first code after the codes of that length, left-aligned in a word.
 const ENDS: [u32; LENGTHS.len()] = ends();
 
 const fn ends() -> [u32; LENGTHS.len()] {
@@ -61,7 +61,7 @@ const fn ends() -> [u32; LENGTHS.len()] {
 
 /// Decodes `code` and appends the text to `out`. Returns false if the code is not valid.
 pub(super) fn decode(code: &[u8], out: &mut Vec<u8>) -> bool {
-    // Bits that are not decoded yet, in the upper end.
+    // The undecoded bits, left-aligned.
     let mut bits = 0_u64;
     let mut count = 0_u32;
     for byte in code {
@@ -78,11 +78,12 @@ pub(super) fn decode(code: &[u8], out: &mut Vec<u8>) -> bool {
             return false;
         }
     }
-    // The last byte is filled with ones.
+    // The last byte is padded with ones.
     count < 8 && bits.leading_ones() >= count
 }
 
-/// The first byte in a word of code, and the length of its code. None for the end code, which no string may have.
+/// Decodes the first symbol in `word`, and returns it with its code length. Returns None for EOS, which no string may
+/// contain.
 fn decode_symbol(word: u32) -> Option<(u8, u32)> {
     let at = ENDS.iter().position(|end| word < *end)?;
     let (bits, bytes) = LENGTHS[at];
@@ -121,7 +122,7 @@ mod tests {
             LENGTHS.iter().flat_map(|(_, bytes)| bytes.iter().copied()).collect();
         all.sort_unstable();
         assert_eq!(all, (0..=255).collect::<Vec<u8>>());
-        // One code is left: that of the end.
+        // Only the EOS code remains.
         assert_eq!(ENDS[LENGTHS.len() - 1], u32::MAX << 2);
     }
 }

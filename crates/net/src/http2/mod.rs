@@ -1,15 +1,16 @@
-//! Serves HTTP/2 clients with the `h2` library: connections, requests and answers.
+//! Serves HTTP/2 clients with the `h2` library: connections, requests and responses.
 //!
 //! ```text
-//! socket ──> filter ──> h2 ──accept──> exchange, a task for each request ──> answer
+//! socket ──> filter ──> h2 ──accept──> exchange, a task for each request ──> response
 //!                        └──────────── what comes of its body ─────┘
 //! ```
-//! hyper has no setting for two things that etcd's clients need (`docs/decisions/0060-http2-without-hyper.md`):
-//! requests whose authority is no host, and busy streams with tens of thousands of small messages that wait. The first
-//! is [`filter`]'s work, the second [`body`]'s.
 //!
-//! Invariants: a client is never dropped because it is busy. The client's window limits the data that waits for a
-//! service, and the server's window limits the data that waits for the client.
+//! hyper cannot be configured for two things that etcd's clients need (`docs/decisions/0060-http2-without-hyper.md`).
+//! [`filter`] handles requests whose authority is not a valid host. [`body`] handles busy streams with tens of
+//! thousands of small queued messages.
+//!
+//! Invariants: a client is never dropped for being busy. The client's window limits the data that waits for a service,
+//! and the server's window limits the data that waits for the client.
 
 mod abandoned;
 #[cfg(test)]
@@ -63,23 +64,25 @@ use windows::{WindowOpener, Windows};
 /// Why a connection ended early.
 type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The most unread bytes of a connection, in addition to the first windows of waiting requests. Then its client waits.
+/// Maximum number of unread bytes per connection, in addition to the initial windows of waiting requests. Beyond this,
+/// flow control blocks the client.
 const UNREAD_BYTES_MAX: usize = 16 << 20;
-/// Memory for small frames that wait in the library. With more, it closes the connection.
+/// Memory budget for small frames queued in h2, which closes the connection if it is exceeded.
 const FRAMES_BYTES_MAX: usize = 8 << 20;
-/// Most reset streams of a connection that the library remembers.
+/// Maximum number of reset streams that h2 remembers per connection.
 const RESET_STREAMS_MAX: usize = 100_000;
-/// The most response bytes that one stream buffers. A low memory limit reduces this to the stream's initial window.
+/// Maximum number of response bytes buffered per stream. A low memory limit reduces this to the stream's initial
+/// window.
 const SEND_BUFFER: u32 = 256 << 10;
 
 /// The settings of a connection.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
-    /// Most streams at the same time.
+    /// Maximum number of concurrent streams.
     pub max_streams: u32,
     /// The idle time before a client is pinged, and the timeout of that ping. None disables pings.
     pub keepalive: Option<(Duration, Duration)>,
-    /// The windows and buffers of streams follow this limit.
+    /// The memory limit from which stream windows and buffers are sized.
     pub memory_limit: Option<usize>,
 }
 
@@ -92,7 +95,7 @@ pub struct Connection<S, A> {
     last_received: LastReceived,
     keep_alive: Option<KeepAlive>,
     opener: WindowOpener,
-    /// The window of the connection, as the library knows it, and its limit.
+    /// The connection window as configured in h2, and its upper limit.
     window: usize,
     window_max: usize,
     is_shutting_down: bool,

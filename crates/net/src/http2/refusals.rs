@@ -1,7 +1,7 @@
-//! Logs requests that the HTTP/2 library refuses before a service sees them.
+//! Logs requests that h2 rejects before a service sees them.
 //!
-//! The library ends streams and connections without reporting it, so this module reads the frames that it sends to the
-//! client.
+//! h2 resets streams and closes connections without reporting it, so this module inspects the frames that h2 sends to
+//! the client.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,14 +11,14 @@ use h2::Reason;
 
 use super::filter::{FRAME_HEADER_LEN, FrameHeader};
 
-/// Seconds between two lines, of all connections together.
+/// Minimum number of seconds between log lines, across all connections.
 const LOG_INTERVAL_SECS: u64 = 1;
 const RST_STREAM: u8 = 3;
 const GOAWAY: u8 = 7;
-/// Bytes of a frame that are read: a stream, a code and a text.
+/// Maximum number of payload bytes inspected: a stream id, an error code and debug data.
 const PAYLOAD_BYTES_MAX: usize = 64;
 
-/// When the last line was written, and how many lines were left out since then.
+/// When the last line was logged, and how many lines have been suppressed since.
 static LAST_LOGGED_AT: AtomicU64 = AtomicU64::new(0);
 static SUPPRESSED_LINES: AtomicU64 = AtomicU64::new(0);
 
@@ -27,7 +27,7 @@ static SUPPRESSED_LINES: AtomicU64 = AtomicU64::new(0);
 pub(super) struct ErrorFrameScanner {
     /// The written part of the next frame's header, and of a payload that is needed.
     buf: Vec<u8>,
-    /// Missing bytes of the payload.
+    /// Remaining bytes of the current payload.
     remaining: usize,
 }
 
@@ -59,7 +59,7 @@ impl ErrorFrameScanner {
         }
     }
 
-    /// Collects a refusal, or a header that comes in parts.
+    /// Buffers an error frame, or a frame header that is split across writes.
     fn buffer_frame<'a>(
         &mut self,
         written: &'a [u8],
@@ -100,7 +100,7 @@ fn parse_error_frame(head: FrameHeader, payload: &[u8]) -> Option<(u32, Reason, 
     Some((u32::from_be_bytes(head.stream), code, debug_data))
 }
 
-/// Logs a refusal, unless it is a normal end of a stream, or there was another line just before.
+/// Logs a rejection, unless it is a normal end of a stream or the log rate limit applies.
 pub(super) fn report(remote: Option<SocketAddr>, stream: u32, code: Reason, debug_data: &[u8]) {
     // Late frames for a closed stream are normal.
     if matches!(

@@ -13,7 +13,7 @@ use super::keepalive::LastReceived;
 use super::refusals::{self, ErrorFrameScanner};
 use super::windows::Windows;
 
-/// A socket that passes only bytes that the library accepts.
+/// A socket that passes on only the bytes that h2 accepts.
 pub(super) struct FilteredSocket<S> {
     socket: S,
     remote: Option<SocketAddr>,
@@ -21,7 +21,7 @@ pub(super) struct FilteredSocket<S> {
     refusals: ErrorFrameScanner,
     filter: Filter,
     windows: Windows,
-    /// Bytes that were kept back or rewritten, and how many of them the library has read.
+    /// Buffered or rewritten bytes, and how many of them h2 has read.
     ready: Vec<u8>,
     consumed: usize,
 }

@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// An escaped method begins with this byte, and so does each changed byte in it. No other method begins with it.
+/// Marks the start of an escaped method, and each escaped byte within it. No other method begins with this byte.
 pub(super) const ESCAPE: u8 = b'%';
 /// Only escaped paths begin with this.
 const PATH_ESCAPE: char = '?';

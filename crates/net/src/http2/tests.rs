@@ -52,7 +52,7 @@ pub(super) fn call(authority: &str) -> Vec<u8> {
 /// The same headers, from the table.
 const AGAIN: &[u8] = &[0x83, 0x86, 0xbf, 0xbe];
 
-/// A connection whose client has sent everything, and waits.
+/// A connection whose client has sent all its bytes and keeps the connection open.
 struct Sent<'a> {
     bytes: &'a [u8],
     /// Bytes that arrive at a time.
@@ -226,8 +226,8 @@ fn is_same(alone: &Request<()>, behind: &Request<()>) -> bool {
         && alone.headers() == behind.headers()
 }
 
-/// Whether a request that is not among `alone` gets headers again, or data after its end. The library ignores that if
-/// it has refused the request. If the filter has repaired the request, the library ends the connection.
+/// Whether a request that is not in `alone` receives more headers, or data after its end. h2 ignores these frames if it
+/// has rejected the request. If the filter has repaired the request, h2 closes the connection.
 fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
     let mut refused = Vec::new();
     let mut ended = Vec::new();

@@ -1,20 +1,21 @@
-//! Lets a distant client send a large request without waiting for a window, while the server keeps up with it.
+//! Lets a high-latency client send a large request without waiting for a window update, as long as the server keeps up.
 //!
 //! ```text
 //! narrow ──a large request was read, the client is distant, a permit is free──> wide
 //!    ^──────── half of the credit is unread, or no large request for a while ─────┘
 //! ```
-//! The credit is the most that the window of the connection lets a client have in flight. While the windows of the
-//! streams are wide, unread bytes count against it. While they are narrow, unread bytes do not count, so that waiting
-//! requests block no other stream.
 //!
-//! The credit would slow a client that sends many requests at once. So its connection gets the whole window. That cannot be
-//! taken back, and its streams stay narrow from then on.
+//! The credit is the maximum number of bytes that the connection window lets a client have in flight. While stream
+//! windows are wide, unread bytes count against the credit. While they are narrow, unread bytes do not count, so that
+//! waiting requests block no other stream.
 //!
-//! Each change is a SETTINGS frame that the library does not know of, so it must not see the acknowledgement either.
+//! The credit would throttle a client that sends many concurrent requests, so such a connection gets the whole window.
+//! That cannot be revoked, and its stream windows stay narrow from then on.
 //!
-//! Invariant: a client hears of narrow windows before it gets credit for unread bytes. So wide windows add at most one
-//! credit to the memory of a connection, however many bytes its link can hold.
+//! Each change is a SETTINGS frame that h2 does not know about, so h2 must not see the acknowledgement either.
+//!
+//! Invariant: a client is told of narrow windows before it receives credit for unread bytes. Wide windows therefore add
+//! at most one credit to a connection's memory, however many bytes its link can hold.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -23,20 +24,21 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// A wide window has this many more bytes. It is the size of the largest request with the default settings.
+/// Extra bytes in a wide window. This is the maximum request size with the default settings.
 pub(super) const EXTRA_WINDOW: u32 = 3 << 19;
 const CREDIT_MIN: usize = 4 << 20;
-/// The largest window of etcd.
+/// etcd's largest window.
 const CREDIT_MAX: usize = 16 << 20;
-/// The window of the connection follows the unread bytes in steps, because each change wakes its task.
+/// The connection window tracks the unread bytes in steps of this size, because each change wakes the connection's
+/// task.
 const UNREAD_STEP: usize = 256 << 10;
-/// A client usually has one stream of watches and one of renewals, which send little.
+/// A client usually has one watch stream and one keep-alive stream, both of which send little.
 const LONG_STREAMS: usize = 2;
-/// A shorter round trip is not worth a permit.
+/// Connections with a shorter round-trip time do not get a permit.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
-/// This long after its last large request, a connection returns its permit.
+/// A connection releases its permit this long after its last large request.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// The most connections with wide windows. On further ones, a large request needs one more round trip.
+/// Maximum number of connections with wide windows. On other connections, a large request needs one more round trip.
 const PERMITS_MAX: usize = 32;
 
 /// The permits that the connections of this process hold.
@@ -70,16 +72,16 @@ pub(super) struct WideWindows {
     is_distant: bool,
     /// Received bytes that no reader has taken.
     unread: usize,
-    /// The requests that have arrived in parts, and still have a reader.
+    /// Number of requests that arrived in several parts and still have a reader.
     open_requests: usize,
-    /// Whether these could ever have used up the credit.
+    /// Whether enough requests have ever been open at once to exhaust the credit.
     is_concurrent: bool,
     /// Set while the windows should be wide.
     wide_until: Option<Instant>,
-    /// Only the task of the connection makes it, because a reader may be dropped after its runtime.
+    /// Created only by the connection's task, because a reader may be dropped after its runtime.
     idle_timer: Option<Pin<Box<Sleep>>>,
     permit: Option<Permit>,
-    /// What the client was told.
+    /// Whether the client was last told to use wide windows.
     is_wide: bool,
     unacknowledged: usize,
 }
@@ -93,7 +95,7 @@ impl WideWindows {
         Self { narrow_window, credit, permits_max, ..Self::default() }
     }
 
-    /// The most bytes that may be unread or in flight now.
+    /// Returns the current limit on bytes that are unread or in flight.
     pub(super) const fn connection_window(&self) -> usize {
         if self.is_wide {
             self.credit
@@ -108,7 +110,7 @@ impl WideWindows {
         self.settings_sent_at = Some(Instant::now());
     }
 
-    /// Called for each acknowledgement of settings. Returns false if it is for the library.
+    /// Called for each SETTINGS acknowledgement. Returns false if it belongs to h2's SETTINGS frame.
     pub(super) fn take_acknowledgement(&mut self) -> bool {
         if let Some(sent_at) = self.settings_sent_at.take() {
             self.is_distant = sent_at.elapsed() >= ROUND_TRIP_MIN;
@@ -138,7 +140,8 @@ impl WideWindows {
         has_changed
     }
 
-    /// The reader of a request has ended after this many bytes. The client hears of a change with the response.
+    /// Called when the reader of a request is dropped after reading `bytes`. Any window change is sent along with the
+    /// response.
     pub(super) fn on_request(&mut self, bytes: usize) {
         self.open_requests -= 1;
         if self.is_distant

@@ -1,11 +1,11 @@
-//! Gives each stream a small window first, and the full one when the server reads on.
+//! Gives each stream a small initial window, and the full window once the server continues reading.
 //!
-//! A request that waits for memory has to stay with its client, and one that is read must not need a round trip for each
-//! small window. The library has only one size for all streams. So it works with [`LIBRARY_WINDOW`], and this module changes what
-//! the client is told: it lowers the size in the first SETTINGS frame, and later raises it to [`FULL_WINDOW`] with a
-//! WINDOW_UPDATE. [`WideWindows`] can add to the windows of all streams of a connection.
+//! A request that waits for memory must stay with its client. A request that is being read must not need a round trip
+//! for each small window. h2 supports only one window size for all streams. It is configured with [`LIBRARY_WINDOW`],
+//! and this module changes what the client is told. It lowers the size in the first SETTINGS frame, and later raises it
+//! to [`FULL_WINDOW`] with a WINDOW_UPDATE. [`WideWindows`] can enlarge the windows of all streams of a connection.
 //!
-//! Invariant: the client's window is never larger than the library believes.
+//! Invariant: the client's window is never larger than h2 believes it to be.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -19,9 +19,9 @@ use tokio::io::AsyncWrite;
 use super::abandoned::AbandonedStreams;
 use super::wide_windows::{EXTRA_WINDOW, WideWindows};
 
-/// Bytes that a client may send on a stream that the server reads.
+/// The window of a stream that the server is reading.
 const FULL_WINDOW: u32 = 1 << 20;
-/// The same with wide windows.
+/// The window that h2 is configured with: the full window, plus the extra for wide windows.
 pub(super) const LIBRARY_WINDOW: u32 = FULL_WINDOW + EXTRA_WINDOW;
 const _: () = assert!(
     LIBRARY_WINDOW / 3 < FULL_WINDOW,
@@ -41,7 +41,7 @@ const WINDOW_UPDATE: [u8; 5] = [0, 0, 4, 8, 0];
 /// The header of a SETTINGS frame with one setting.
 const SETTINGS: [u8; FRAME_HEADER_LEN] = [0, 0, 6, 4, 0, 0, 0, 0, 0];
 
-/// The first window of a stream. Those of all waiting requests fit into a quarter of the memory limit.
+/// Returns the initial window of a stream, sized so that all waiting requests fit into a quarter of the memory limit.
 pub(super) fn initial_window(memory_limit: Option<usize>) -> u32 {
     let part = memory_limit.map_or(INITIAL_WINDOW_MAX, |limit| limit / 4 / WAITING_REQUESTS_MAX);
     part.clamp(INITIAL_WINDOW_MIN, INITIAL_WINDOW_MAX) as u32
@@ -78,7 +78,7 @@ impl WindowOpener {
         }
     }
 
-    /// To be called at most once for a stream.
+    /// Queues a stream to receive its full window. Must be called at most once per stream.
     pub(super) fn open(&self, stream: u32) {
         let mut pending = self.0.lock();
         pending.streams.push(stream);
@@ -88,7 +88,7 @@ impl WindowOpener {
     }
 }
 
-/// The frames that this module writes between those of the library.
+/// The frames that this module inserts between h2's frames.
 pub(super) struct Windows {
     first: u32,
     pub(super) opener: WindowOpener,
@@ -115,7 +115,7 @@ impl Windows {
         Some(self.unwritten.len())
     }
 
-    /// Adds the wanted updates. To be called when the library flushes, because it has written only whole frames then.
+    /// Queues the pending updates. Must be called when h2 flushes, because its output is then at a frame boundary.
     pub(super) fn add_updates(&mut self, cx: &mut Context<'_>) {
         let mut pending = self.opener.0.lock();
         pending.connection.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
@@ -137,7 +137,7 @@ impl Windows {
         }
     }
 
-    /// Has to be ready before the library writes again.
+    /// Writes the inserted frames. Must complete before h2 writes again.
     pub(super) fn poll_write(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,12 +1,13 @@
-//! Checks that the certificate of a member is valid for the address from which it connects.
+//! Checks that a peer's certificate is valid for the address that it connects from.
 //!
 //! ```text
 //! address in the certificate, or confirmed before? ──no──┬─> addresses of its names ─┬─> the first match confirms
 //!                                                        └─> names of the address ───┘
 //! ```
-//! A confirmation lasts while a connection with the same names from the same address is open. That caller is inside
-//! already, so another look-up would protect nothing. Members that have raft's streams therefore need no name server.
-//! The chain, the time and the revocation of a certificate are still checked at each handshake.
+//!
+//! A confirmation stays valid while a connection with the same names and address is open. That caller already has
+//! access, so another lookup would protect nothing. Peers with open raft streams therefore need no name server. The
+//! certificate's chain, validity period and revocation are still checked at each handshake.
 
 mod system;
 mod threads;
@@ -23,14 +24,15 @@ use parking_lot::Mutex;
 use system::{Source, SystemResolver};
 use threads::LookupPool;
 
-/// A confirmation lasts this long without a connection. The caller may have given up during a slow look-up, and try again.
+/// How long a confirmation stays valid without a connection. The caller may give up during a slow lookup, and then
+/// retry.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(15);
-/// Confirmations that are remembered. Further callers are looked up for each connection.
+/// Maximum number of cached confirmations. Further callers are looked up on each connection.
 const CONFIRMED_MAX: usize = 256;
 /// After this time, the remaining names of a certificate are not looked up.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The checks for clients or for members.
+/// Verifies certificate addresses, either for clients or for peers.
 #[derive(Default)]
 pub(crate) struct AddressVerifier {
     forward: LookupPool,
@@ -38,7 +40,7 @@ pub(crate) struct AddressVerifier {
     confirmed: Arc<ConfirmationCache>,
 }
 
-/// When a name server has confirmed a caller. Each connection of that caller holds it.
+/// The time at which a lookup confirmed a caller. Each of the caller's connections holds a reference.
 pub(crate) type Confirmation = Arc<Instant>;
 
 /// An address, and the host names of a certificate.
@@ -64,10 +66,10 @@ impl ConfirmationCache {
 }
 
 impl AddressVerifier {
-    /// Checks the certificate of a caller. There is a confirmation if this depends on host names.
+    /// Checks a caller's certificate against its address. Returns a confirmation if the result depends on host names.
     ///
     /// # Errors
-    /// Why it is not valid for the address.
+    /// The certificate is not valid for the address.
     pub(crate) async fn check(
         &self,
         identity: &Identity,
@@ -96,7 +98,7 @@ impl AddressVerifier {
                 failed => (forward.await, failed),
             },
         };
-        // A wildcard has no addresses, so then the error of the reverse look-up says more.
+        // A wildcard name resolves to no address, so the error of the reverse lookup is more useful.
         let has_only_wildcards = identity.dns_names.iter().all(|name| name.starts_with("*."));
         if has_only_wildcards { forward.or(reverse) } else { reverse.or(forward) }.map(Some)
     }

@@ -14,7 +14,7 @@ use hickory_resolver::proto::rr::{RData, RecordType};
 use hickory_resolver::system_conf::read_system_conf;
 use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
 
-/// Bytes of the hosts file that are read.
+/// Maximum number of bytes read from the hosts file.
 const HOSTS_BYTES_MAX: u64 = 16 << 20;
 
 /// What is looked up.
@@ -24,11 +24,11 @@ pub(super) enum Source {
     Addresses,
     /// The names of an address in the hosts file, or else in DNS, as Go finds them.
     AllNames,
-    /// The name of an address by the C library. It has further sources, but returns only one name.
+    /// The name of an address according to the C library, which consults more sources but returns only one name.
     FirstName,
 }
 
-/// Asks one source, as long as the response is wanted. The other direction has no results.
+/// Queries one source, as long as the result is still wanted. Lookups in the other direction return nothing.
 pub(super) struct SystemResolver<'a> {
     pub(super) source: Source,
     pub(super) is_wanted: &'a dyn Fn() -> bool,
@@ -79,7 +79,7 @@ fn names_in_dns(address: IpAddr) -> io::Result<Vec<String>> {
     });
     let context = Arc::new(PoolContext::new(options, TlsConfig::new().map_err(io::Error::other)?));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // The library's `Resolver` would not ask for loopback addresses, from which proxies beside a member connect.
+    // The library's `Resolver` does not query for loopback addresses, which sidecar proxies connect from.
     let response = runtime.block_on(async {
         let mut response = Err(NetError::NoConnections);
         // A pool with several servers has one timeout for all, and stops when one refuses.

@@ -1,8 +1,8 @@
-//! The threads that wait for name servers.
+//! The threads that run blocking DNS lookups.
 //!
-//! A look-up can take as long as the name servers take, even after its connection is closed. So it has a thread of its
-//! own, and the number of these threads is limited. Each address has one look-up at a time, so a client with slow name
-//! servers does not block the other threads.
+//! A lookup blocks until the name servers respond, even after its connection has closed. Each lookup therefore runs on
+//! a dedicated thread, and the number of threads is limited. Each address may run only one lookup at a time, so a
+//! client with slow name servers cannot occupy all threads.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -11,16 +11,16 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// Most look-ups at the same time. Further ones wait, and their connections are closed at the timeout.
+/// Maximum number of concurrent lookups. Further lookups wait, and their connections are closed at the timeout.
 const LOOKUPS_MAX: usize = 8;
 
-/// The look-ups in one direction, for clients or for members.
+/// The lookups in one direction, for clients or for members.
 pub(super) struct LookupPool {
     permits: Arc<Semaphore>,
     addresses: Addresses,
 }
 
-/// Addresses with a running or waiting look-up. Each has a semaphore for one look-up.
+/// Addresses with a running or waiting lookup. Each has a semaphore for one lookup.
 type Addresses = Arc<Mutex<HashMap<IpAddr, Arc<Semaphore>>>>;
 
 impl Default for LookupPool {
@@ -30,7 +30,7 @@ impl Default for LookupPool {
 }
 
 impl LookupPool {
-    /// Runs `work` on a thread of its own. Once it has begun, it goes on even if nobody waits any more.
+    /// Runs `work` on a dedicated thread. Once started, it runs to completion even if the caller is cancelled.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         remote: IpAddr,
@@ -61,7 +61,7 @@ impl LookupPool {
     }
 }
 
-/// Everything that a look-up holds until its thread ends. It is released in this order.
+/// Everything that a lookup holds until its thread ends. It is released in this order.
 struct LookupGuard {
     _permit: OwnedSemaphorePermit,
     _per_address: OwnedSemaphorePermit,
@@ -86,7 +86,7 @@ impl AddressEntry {
 impl Drop for AddressEntry {
     fn drop(&mut self) {
         let mut known = self.addresses.lock();
-        // Only this value and the table have the semaphore, so no other look-up waits.
+        // Only this value and the table have the semaphore, so no other lookup waits.
         if Arc::strong_count(&self.per_address) == 2 {
             known.remove(&self.remote);
         }
@@ -114,7 +114,7 @@ mod tests {
         }
     }
 
-    /// Look-ups that end when their channels are dropped.
+    /// Lookups that end when their channels are dropped.
     struct Hanging {
         lookups: Arc<LookupPool>,
         begun: Arc<AtomicUsize>,
