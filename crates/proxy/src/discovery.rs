@@ -1,4 +1,4 @@
-//! Finds the endpoints of a proxy by the SRV records of a domain, as `--discovery-srv` says.
+//! Discovers a proxy's endpoints from the SRV records of the domain given in `--discovery-srv`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,24 +9,24 @@ use tokio::time::timeout;
 
 use crate::StartError;
 
-/// How long an endpoint may take to accept a connection; etcd's.
+/// Timeout for connecting to an endpoint, as in etcd.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where the records are, and which of them count.
+/// The settings for SRV discovery.
 #[derive(Debug, Clone, Default)]
 pub struct Discovery {
-    /// No discovery if it is empty.
+    /// The domain to query. An empty string disables discovery.
     pub domain: String,
-    /// The names of the services end with a dash and this text, if it is not empty.
+    /// If not empty, this is appended to the service names after a dash.
     pub service_suffix: String,
-    /// Takes URLs without TLS, and does not connect to them.
+    /// Whether to accept URLs without TLS, and to skip the connection check.
     pub insecure: bool,
-    /// etcd reads this file although it does not use it here: a missing file is a mistake.
+    /// etcd opens this file although it does not use it here, so a missing file is an error.
     pub ca_file: Option<PathBuf>,
 }
 
 impl Discovery {
-    /// The endpoints that the domain lists; none without a domain.
+    /// Returns the endpoints that the domain lists, or an empty list if no domain is set.
     ///
     /// # Errors
     /// The domain has no records.
@@ -62,7 +62,7 @@ impl Discovery {
         Ok(found.into_iter().filter(|found| valid.contains(&found.url)).collect())
     }
 
-    /// The endpoints with TLS that accept a connection, and what is wrong with the others.
+    /// Returns the TLS endpoints that accept a connection, and an error message for each other endpoint.
     async fn validate(&self, endpoints: &[&str]) -> (BTreeSet<String>, Vec<String>) {
         if let Some(path) = &self.ca_file
             && let Err(error) = std::fs::File::open(path)

@@ -21,7 +21,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// A line on stderr.
+    /// Creates an error that prints one line to stderr.
     pub fn line(text: impl std::fmt::Display) -> Self {
         Self::Stderr(format!("{text}\n"))
     }

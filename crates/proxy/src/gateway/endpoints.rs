@@ -8,7 +8,7 @@ use etched_client::srv::dns::SrvRecord;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// How long an endpoint may take to accept a connection. etcd waits as long as the system does, which is two minutes.
+/// Timeout for connecting to an endpoint. etcd uses the system's timeout, which is two minutes.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// As in etcd, one in this many connections goes to the records with weight 0, if others have a weight.
 const ZERO_WEIGHT_ONE_IN: u32 = 100;
@@ -16,7 +16,7 @@ const ZERO_WEIGHT_ONE_IN: u32 = 100;
 pub(super) struct Endpoints {
     all: Vec<Endpoint>,
     retry_delay: Duration,
-    /// Counts the connections to records without a weight, which take turns.
+    /// Round-robin counter for records with weight 0.
     round_robin: Cell<usize>,
 }
 
@@ -34,7 +34,7 @@ impl Endpoints {
         Self { all, retry_delay, round_robin: Cell::new(0) }
     }
 
-    /// A connection to one of the active endpoints; none if all of them fail.
+    /// Connects to one of the active endpoints. Returns None if all of them fail.
     pub(super) async fn connect(&self) -> Option<TcpStream> {
         loop {
             let endpoint = self.pick(|below| getrandom::u32().unwrap_or(0) % below)?;
@@ -53,7 +53,7 @@ impl Endpoints {
         }
     }
 
-    /// Tries the inactive endpoints again after each delay.
+    /// Retries the inactive endpoints periodically.
     pub(super) async fn monitor(self: Rc<Self>) {
         loop {
             sleep(self.retry_delay).await;
@@ -80,7 +80,8 @@ impl Endpoints {
         }
     }
 
-    /// An active endpoint of the lowest priority number, by the weights. `random` gives a number below its argument.
+    /// Picks, by weight, one of the active endpoints with the lowest priority number. `random` returns a number below
+    /// its argument.
     fn pick(&self, random: impl Fn(u32) -> u32) -> Option<&Endpoint> {
         let active = || self.all.iter().filter(|endpoint| endpoint.is_active.get());
         let priority = active().map(|endpoint| endpoint.record.priority).min()?;

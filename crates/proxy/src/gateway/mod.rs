@@ -25,7 +25,7 @@ use crate::StartError;
 use crate::discovery::Discovery;
 use endpoints::Endpoints;
 
-/// Bytes of a connection that wait in each direction.
+/// Size of a connection's buffer in each direction.
 const BUFFER: usize = 16 << 10;
 /// etcd's retry delay if the given one is zero.
 const RETRY_DELAY_DEFAULT: Duration = Duration::from_secs(300);
@@ -34,17 +34,17 @@ const RETRY_DELAY_DEFAULT: Duration = Duration::from_secs(300);
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub listen_addr: String,
-    /// Used if the discovery finds none.
+    /// The endpoints to use if discovery finds none.
     pub endpoints: Vec<String>,
     pub discovery: Discovery,
-    /// How long an endpoint is left out after a failed connection.
+    /// How long an endpoint stays inactive after a failed connection.
     pub retry_delay: Duration,
 }
 
-/// Passes connections on until the process ends.
+/// Forwards connections until the process exits.
 ///
 /// # Errors
-/// The reason why the gateway does not start, in etcd's words.
+/// The gateway cannot start. The message matches etcd's.
 pub fn run(settings: &Settings) -> Result<(), StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(StartError::line)?;
@@ -68,7 +68,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
 /// Binds a TCP address.
 ///
 /// # Errors
-/// The line that Go prints.
+/// The address cannot be bound. The message matches Go's.
 pub(crate) fn listen(address: &str) -> Result<TcpListener, StartError> {
     let failed = |error| StartError::line(format!("listen tcp {address}: bind: {error}"));
     tcp::bind(address, false).and_then(TcpListener::from_std).map_err(failed)
@@ -97,7 +97,7 @@ async fn forward(mut client: TcpStream, endpoints: Rc<Endpoints>) {
     let _ = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await;
 }
 
-/// What the domain lists, or else the given endpoints.
+/// Returns the discovered SRV records, or else the configured endpoints.
 async fn records(settings: &Settings) -> Result<Vec<SrvRecord>, StartError> {
     let found = settings.discovery.find().await?;
     if !found.is_empty() {
@@ -106,7 +106,7 @@ async fn records(settings: &Settings) -> Result<Vec<SrvRecord>, StartError> {
     settings.endpoints.iter().map(|endpoint| parse_endpoint(endpoint)).collect()
 }
 
-/// An endpoint as a record. Its URL scheme and path are cut off.
+/// Converts an endpoint to an SRV record, dropping its URL scheme and path.
 fn parse_endpoint(endpoint: &str) -> Result<SrvRecord, StartError> {
     let address = match endpoint.split_once("://") {
         Some((_, rest)) => rest.split(['/', '?', '#']).next().unwrap_or_default(),
@@ -152,7 +152,7 @@ fn leads_to(address: IpAddr, own: IpAddr) -> bool {
     address == own || (is_wildcard && is_local_address(address))
 }
 
-/// Whether it is an address of this machine.
+/// Whether `address` belongs to this machine.
 fn is_local_address(address: IpAddr) -> bool {
     // Connecting a UDP socket selects a source address and sends nothing. For a local address, both are equal.
     let source_address = |address: IpAddr| {
@@ -170,7 +170,7 @@ fn is_local_address(address: IpAddr) -> bool {
         || source_address(address).is_ok_and(|own| own.ip() == address)
 }
 
-/// Addresses of a host, at least one.
+/// Resolves a host. Returns None if it has no addresses.
 fn resolve(host: &str) -> Option<Vec<IpAddr>> {
     // The system resolves an empty host to this machine, but Go rejects it.
     let found = (!host.is_empty()).then(|| (host, 0).to_socket_addrs().ok())??;
@@ -178,7 +178,7 @@ fn resolve(host: &str) -> Option<Vec<IpAddr>> {
     (!addresses.is_empty()).then_some(addresses)
 }
 
-/// Cuts an address into host and port by Go's rules: an IPv6 address stands in brackets.
+/// Splits an address into host and port by Go's rules, which require brackets around an IPv6 address.
 fn split_host_port(address: &str) -> Option<(&str, &str)> {
     let (host, port) = address.rsplit_once(':')?;
     let host = match host.strip_prefix('[') {

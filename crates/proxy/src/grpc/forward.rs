@@ -17,11 +17,11 @@ pub(super) struct ForwardedBody {
     count: CallGuard,
 }
 
-/// Counts the messages of a call and its end, also if the client does not wait for it.
+/// Records the messages and the end of a call in the metrics, even if the client cancels it.
 pub(super) struct CallGuard {
     methods: Arc<MethodCounters>,
     method: Method,
-    /// Where the messages go too, if the settings say so.
+    /// Logs the messages, if message logging is enabled.
     log: Option<MessageLog>,
     is_ended: bool,
 }
@@ -104,21 +104,21 @@ impl ChunkSource for ForwardedBody {
     }
 }
 
-/// Finds the beginnings of the messages.
+/// Tracks message boundaries in a byte stream.
 struct MessageBoundaries {
     limit: usize,
-    /// What has come of the next message's prefix.
+    /// The received part of the next message's prefix.
     prefix: [u8; PREFIX_LEN],
     prefix_len: usize,
-    /// Bytes that the message still lacks.
+    /// Remaining bytes of the current message.
     remaining: usize,
 }
 
 impl MessageBoundaries {
-    /// How many messages begin in these bytes.
+    /// Returns the number of messages that begin in `data`.
     ///
     /// # Errors
-    /// One of them is too long.
+    /// A message exceeds the size limit.
     fn advance(&mut self, mut data: &[u8]) -> Result<u64, Status> {
         let mut messages = 0;
         while !data.is_empty() {

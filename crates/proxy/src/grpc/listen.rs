@@ -1,6 +1,7 @@
-//! The addresses of the proxy, and the connections of its clients.
+//! The proxy's listeners and client connections.
 //!
-//! The first bytes decide, as in etcd: HTTP/2 is gRPC, and HTTP/1 is for health and metrics. Over TLS, HTTP/2 has both.
+//! As in etcd, the first bytes select the protocol: HTTP/2 is gRPC, and HTTP/1 serves health and metrics. Over TLS,
+//! HTTP/2 serves both.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,7 +33,7 @@ use crate::gateway::listen;
 
 type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
-/// How long the head of an HTTP/1 request may take.
+/// Timeout for reading the headers of an HTTP/1 request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) struct Listener {
@@ -42,7 +43,7 @@ pub(super) struct Listener {
     only_metrics: bool,
 }
 
-/// What a connection needs to know.
+/// The state that all connections of a listener share.
 #[derive(Clone)]
 struct Shared {
     proxy: Rc<Proxy>,
@@ -52,10 +53,10 @@ struct Shared {
 }
 
 impl Listener {
-    /// Binds the address for the clients.
+    /// Binds the client address.
     ///
     /// # Errors
-    /// It is taken, or the certificates cannot be used.
+    /// The address is in use, or the certificates cannot be loaded.
     pub(super) fn new(settings: &Settings) -> Result<Self, StartError> {
         raise_descriptors();
         let tcp = listen(&settings.listen_addr)?;
@@ -79,10 +80,10 @@ impl Listener {
         Ok(Self { tcp, tls_acceptor, http2, only_metrics: false })
     }
 
-    /// Binds the address that is only for health and metrics, if there is one.
+    /// Binds the address that serves only health and metrics, if one is configured.
     ///
     /// # Errors
-    /// It is no URL, taken, or needs a certificate that is not there.
+    /// The URL is invalid, the address is in use, or a required certificate is missing.
     pub(super) fn for_metrics(
         settings: &Settings,
         clients: &Self,
@@ -139,7 +140,7 @@ fn acceptor(info: &TlsInfo) -> Result<Option<TlsAcceptor>, etched_tls::Error> {
     Ok(tls.map(|tls| TlsAcceptor::new(tls, "client")))
 }
 
-/// Goes through the handshake where there is one.
+/// Performs the TLS handshake if TLS is enabled, then serves the connection.
 async fn handshake_and_serve(
     shared: Shared,
     tls_acceptor: Option<TlsAcceptor>,

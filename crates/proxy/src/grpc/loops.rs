@@ -1,28 +1,29 @@
-//! Finds requests that come back to the proxy that sent them: its endpoints lead back to itself, perhaps through other proxies.
+//! Detects forwarding loops, in which a proxy's endpoints lead back to the proxy itself, possibly through other
+//! proxies.
 
 use http::{HeaderMap, HeaderValue};
 use tonic::Status;
 
 /// A header with the ids of all proxies that a request went through.
 const VISITED_HEADER: &str = "etched-proxy-id";
-/// What the client of such a request is told.
+/// The error message for a request that has looped.
 pub(super) const LOOP_MESSAGE: &str = "the endpoints of the proxy lead back to the proxy itself";
 
-/// Different for each start of a proxy.
+/// A random id that differs for each start of a proxy.
 pub(super) struct ProxyId(HeaderValue);
 
 impl ProxyId {
     /// # Errors
-    /// The system has no random numbers.
+    /// The system's random number generator fails.
     pub(super) fn new() -> Result<Self, getrandom::Error> {
         let id = format!("{:016x}", getrandom::u64()?);
         Ok(Self(HeaderValue::try_from(id).expect("hexadecimal digits")))
     }
 
-    /// Adds the id to the headers of a request, before it is passed on.
+    /// Adds the id to the headers of a request before it is forwarded.
     ///
     /// # Errors
-    /// The request has been here before, or there is no capacity for another header.
+    /// The request has already passed through this proxy, or has too many headers.
     pub(super) fn mark(&self, headers: &mut HeaderMap) -> Result<(), Status> {
         if headers.get_all(VISITED_HEADER).iter().any(|id| *id == self.0) {
             tracing::warn!("a request came back: the endpoints lead to this proxy");
@@ -35,12 +36,12 @@ impl ProxyId {
     }
 }
 
-/// The ids among these headers.
+/// Returns the proxy ids in `headers`.
 pub(super) fn visited(headers: &HeaderMap) -> Vec<HeaderValue> {
     headers.get_all(VISITED_HEADER).iter().cloned().collect()
 }
 
-/// Adds the ids to the headers of a stream that is for several clients.
+/// Adds the ids to the headers of a stream that several clients share.
 pub(super) fn add_visited(ids: &[HeaderValue], headers: &mut HeaderMap) {
     for id in ids {
         headers.append(VISITED_HEADER, id.clone());

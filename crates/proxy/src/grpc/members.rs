@@ -1,8 +1,8 @@
-//! The proxy answers MemberList with the addresses of proxies. So clients that ask for the members keep using the
+//! The proxy responds to MemberList with proxy addresses, so that clients that sync their endpoints keep using the
 //! proxies.
 //!
-//! With a resolver prefix, each proxy puts a key `PREFIX/URL` with a lease into the store, in the format of etcd's client
-//! library for gRPC endpoints. The list of members consists of these keys.
+//! With a resolver prefix, each proxy registers a leased key `PREFIX/URL`, in the format that etcd's client library
+//! uses for gRPC endpoints. The member list is built from these keys.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,12 +25,12 @@ use super::settings::Resolver;
 use super::stream_key::StreamKey;
 use super::upstream::default_headers;
 
-/// Pause before the next attempt to register; etcd's.
+/// Delay before registration is retried, as in etcd.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the members may take to list themselves; etcd's.
+/// Timeout for fetching the member list, as in etcd.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The value of a key.
+/// The value stored under a proxy's registration key.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct EndpointRecord {
@@ -46,7 +46,7 @@ struct Metadata {
     name: String,
 }
 
-/// The response to a request for the members.
+/// Builds the MemberList response.
 pub(super) async fn list(proxy: &Proxy, headers: &HeaderMap) -> Bytes {
     let registered = match &proxy.settings.resolver {
         Some(resolver) => registered(proxy, resolver, headers).await.unwrap_or_default(),
@@ -74,7 +74,7 @@ async fn registered(
 ) -> Result<Vec<Member>, Status> {
     let request = RangeRequest {
         key: format!("{}/", resolver.prefix).into(),
-        // The byte behind a slash.
+        // `0` is the byte after `/`.
         range_end: format!("{}0", resolver.prefix).into(),
         ..Default::default()
     };
@@ -108,7 +108,7 @@ pub(super) fn register(proxy: &Rc<Proxy>) {
     });
 }
 
-/// Takes the client URLs of the members as the endpoints, again after each interval, if the settings say so.
+/// If auto-sync is enabled, periodically replaces the endpoints with the members' client URLs.
 pub(super) fn spawn_auto_sync(proxy: &Rc<Proxy>) {
     let interval = proxy.settings.sync_interval;
     if interval.is_zero() {
@@ -135,7 +135,7 @@ pub(super) fn spawn_auto_sync(proxy: &Rc<Proxy>) {
     });
 }
 
-/// Logs the endpoints with the texts of etcd's client and of its gRPC library, and uses them.
+/// Switches to these endpoints, and logs the same messages as etcd's client and its gRPC library.
 fn use_endpoints(proxy: &Proxy, urls: &[String]) {
     let fields = format!("\"endpoints\":{}", serde_json::Value::from(urls));
     let before = proxy.upstream.endpoints();
@@ -155,7 +155,7 @@ async fn client_urls(proxy: &Proxy) -> Result<Vec<String>, Status> {
     Ok(members.flat_map(|member| member.client_ur_ls).collect())
 }
 
-/// Registers this proxy, and renews its lease until that is gone.
+/// Registers this proxy, and renews its lease until the lease is lost.
 async fn register_once(proxy: &Proxy, resolver: &Resolver) -> Result<(), Status> {
     let url = &proxy.settings.advertise_url;
     let headers = default_headers();

@@ -1,11 +1,11 @@
-//! Single messages: reads them from clients and servers, and frames them.
+//! Frames and decodes individual gRPC messages.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use etched_net::grpc::{PREFIX_LEN, too_large};
 use prost::Message;
 use tonic::Status;
 
-/// A message with its prefix.
+/// Adds the gRPC prefix to a message.
 pub(super) fn frame(message: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(PREFIX_LEN + message.len());
     frame.put_u8(0);
@@ -14,23 +14,23 @@ pub(super) fn frame(message: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// Cuts the responses of a server into messages. The requests for them were not compressed, so they are not either.
+/// Splits a server's response into messages. The requests were not compressed, so the responses are not either.
 #[derive(Default)]
 pub(super) struct MessageDecoder {
-    /// What has come and is not cut yet.
+    /// Received bytes that have not been split into messages yet.
     buffer: BytesMut,
 }
 
 impl MessageDecoder {
-    /// Adds what has come.
+    /// Appends received bytes.
     pub(super) fn push(&mut self, data: &[u8]) {
         self.buffer.extend_from_slice(data);
     }
 
-    /// The next message that is there as a whole.
+    /// Returns the next message if it has arrived completely.
     ///
     /// # Errors
-    /// It is longer than the limit, or compressed.
+    /// The message exceeds `limit`, or is compressed.
     pub(super) fn next(&mut self, limit: usize) -> Result<Option<Bytes>, Status> {
         let Some((&[flag, ref length @ ..], _)) = self.buffer.split_first_chunk::<PREFIX_LEN>()
         else {
@@ -52,10 +52,10 @@ impl MessageDecoder {
     }
 }
 
-/// Decodes a message of a client or a server.
+/// Decodes a message from a client or a server.
 ///
 /// # Errors
-/// gRPC's status for bytes that are no such message.
+/// The bytes are not a valid `M`. The status matches gRPC's.
 pub(super) fn decode<M: Message + Default>(message: &Bytes) -> Result<M, Status> {
     M::decode(message.clone()).map_err(|error| {
         Status::internal(format!("grpc: failed to unmarshal the received message: {error}"))

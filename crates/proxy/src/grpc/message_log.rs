@@ -1,6 +1,6 @@
-//! Writes the messages of one call to the log, as `--experimental-enable-grpc-logging` says: with etcd's fields and texts.
+//! Logs the messages of a call for `--experimental-enable-grpc-logging`, with etcd's fields and log messages.
 //!
-//! Messages with passwords or tokens are named, but their contents are left out.
+//! Messages that contain passwords or tokens are logged without their contents.
 
 use std::net::SocketAddr;
 
@@ -30,7 +30,7 @@ impl MessageLog {
         );
     }
 
-    /// Takes a message in parts.
+    /// Logs a response message, given as slices.
     pub(super) fn response(&self, parts: &[&[u8]]) {
         let (service, method) = self.name();
         tracing::info!(

@@ -1,4 +1,4 @@
-//! `/proxy/metrics`: what this process does, with etcd's names.
+//! `/proxy/metrics`: the proxy's metrics, under etcd's names.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,7 +7,7 @@ use etched_net::grpc::MethodCounters;
 
 #[derive(Debug, Default)]
 pub(super) struct Metrics {
-    /// Answers of shared watches that the servers did not have to send.
+    /// Number of responses that the servers did not have to send because watches were shared.
     coalesced_events: AtomicU64,
 }
 
@@ -17,7 +17,8 @@ impl Metrics {
         self.coalesced_events.fetch_add(clients.saturating_sub(1) as u64, Ordering::Relaxed);
     }
 
-    /// All metrics in the text format of Prometheus. `coalesced_watchers` share the watch of another client.
+    /// Renders all metrics in the Prometheus text format. `coalesced_watchers` is the number of watchers that share
+    /// another watcher's watch.
     pub(super) fn render(&self, coalesced_watchers: usize, methods: &MethodCounters) -> String {
         let mut text = String::new();
         let saved = self.coalesced_events.load(Ordering::Relaxed) as f64;

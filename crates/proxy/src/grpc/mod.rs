@@ -7,8 +7,9 @@
 //!                │         └──> members: the proxies themselves
 //!                └──> plain_http: health and metrics
 //! ```
-//! One thread serves all clients. It does little for each request: it decodes a message only if the message has to change,
-//! for example for a namespace. There is no cache, so each response is as new as that of the server.
+//!
+//! One thread serves all clients. It does little work per request, and decodes a message only to change it, for example
+//! to add a namespace. There is no cache, so every response is as fresh as the server's.
 
 mod forward;
 mod listen;
@@ -40,10 +41,10 @@ pub use upstream::KeepAlive;
 
 use proxy::Proxy;
 
-/// Serves clients until the process ends.
+/// Serves clients until the process exits.
 ///
 /// # Errors
-/// The reason why the proxy does not start, in etcd's words.
+/// The proxy cannot start. The message matches etcd's.
 pub fn run(settings: Settings) -> Result<(), StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(StartError::line)?;

@@ -1,6 +1,6 @@
-//! Puts a prefix before all keys of the clients, and takes it off the keys in responses.
+//! Adds a prefix to all keys in requests, and strips it from the keys in responses.
 //!
-//! etcd's proxy leaves out the services for locks and elections. Here they are part of the namespace.
+//! Unlike in etcd's proxy, the namespace also applies to the lock and election services.
 
 use std::sync::Once;
 
@@ -35,7 +35,7 @@ fn warn_of_mixed_proxies() {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Namespace {
     prefix: Bytes,
-    /// The first key behind all keys with the prefix.
+    /// The smallest key greater than all keys with the prefix.
     end: Bytes,
 }
 
@@ -45,12 +45,12 @@ impl Namespace {
         Self { end: prefix_end(&prefix), prefix }
     }
 
-    /// Whether there is one.
+    /// Whether a namespace is configured.
     pub(super) fn is_enabled(&self) -> bool {
         !self.prefix.is_empty()
     }
 
-    /// Whether requests or answers of this method have keys.
+    /// Whether the requests or responses of this method contain keys.
     pub(super) fn applies_to(&self, method: Method) -> bool {
         let has_keys = matches!(
             method,
@@ -71,10 +71,10 @@ impl Namespace {
         self.is_enabled() && has_keys
     }
 
-    /// A request of a client as the server gets it.
+    /// Adds the prefix to the keys in a client's request.
     ///
     /// # Errors
-    /// It cannot be decoded, or has no key.
+    /// The request cannot be decoded, or has no key.
     pub(super) fn prefix_request(&self, method: Method, message: &Bytes) -> Result<Bytes, Status> {
         if matches!(method, Method::Lock | Method::Campaign) {
             warn_of_mixed_proxies();
@@ -110,10 +110,10 @@ impl Namespace {
         }
     }
 
-    /// A response of the server as the client gets it.
+    /// Strips the prefix from the keys in a server's response.
     ///
     /// # Errors
-    /// It cannot be decoded.
+    /// The response cannot be decoded.
     pub(super) fn strip_response(&self, method: Method, message: &Bytes) -> Result<Bytes, Status> {
         match method {
             Method::Range => {
@@ -149,14 +149,14 @@ impl Namespace {
         }
     }
 
-    /// The range of a watch.
+    /// Adds the prefix to the range of a watch.
     pub(super) fn prefix_watch(&self, request: &mut WatchCreateRequest) {
         if self.is_enabled() {
             self.prefix_interval(&mut request.key, &mut request.range_end);
         }
     }
 
-    /// The keys of events.
+    /// Strips the prefix from the keys of events.
     pub(super) fn strip_events(&self, events: &mut [Event]) {
         for event in events {
             self.strip_all(&mut event.kv);
@@ -215,7 +215,8 @@ impl Namespace {
         *key = whole.freeze();
     }
 
-    /// An end of one zero byte means all keys from the first one on, so those of the namespace here.
+    /// Adds the prefix to a key range. A range end of one zero byte means all keys from `key` on, so it becomes the end
+    /// of the namespace.
     fn prefix_interval(&self, key: &mut Bytes, end: &mut Bytes) {
         self.prefix_key(key);
         match &end[..] {
@@ -254,7 +255,8 @@ impl Namespace {
     }
 }
 
-/// The first key behind all keys with this prefix; a zero byte, which means the end of all keys, if there is none.
+/// Returns the smallest key greater than all keys with this prefix. If there is none, returns a zero byte, which means
+/// the end of the key space.
 fn prefix_end(prefix: &Bytes) -> Bytes {
     let kept = prefix.iter().rposition(|byte| *byte != 0xff);
     let Some(last) = kept else { return Bytes::from_static(b"\0") };

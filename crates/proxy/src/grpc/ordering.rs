@@ -1,8 +1,8 @@
-//! Keeps serializable reads from going back in time when they reach a member that lags behind.
+//! Keeps serializable reads from going back in time when they reach a lagging member.
 //!
-//! A linearizable read below the mark shows that the cluster was restored, and resets the mark. Its own revision is not
-//! enough for the new mark, because concurrent calls may have returned later ones. So reads are linearizable until one that
-//! began after the reset has its response.
+//! The proxy tracks a high-water mark of revisions. A linearizable read below the mark shows that the cluster was
+//! restored, and resets the mark. That read's revision cannot serve as the new mark, because concurrent calls may have
+//! returned later revisions. Reads are therefore made linearizable until one that began after the reset has completed.
 
 use std::cell::Cell;
 
@@ -14,19 +14,19 @@ use tonic::Status;
 
 use super::message::decode;
 
-/// How often each endpoint is asked for a newer response; etcd's.
+/// Number of attempts per endpoint to get a recent enough response, as in etcd.
 const ATTEMPTS: usize = 5;
 
 /// The newest revision that a client has seen.
 #[derive(Debug, Default)]
 pub(super) struct RevisionOrdering(Cell<Mark>);
 
-/// What the response to a request must reach.
+/// The minimum revision that the response to a request must have.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Mark {
     revision: i64,
     resets: u64,
-    /// The revision may be below that of a response before the last reset.
+    /// Whether a response from before the last reset may have had a higher revision than `revision`.
     is_incomplete: bool,
 }
 
@@ -45,17 +45,18 @@ struct HeaderOnly {
 }
 
 impl RevisionOrdering {
-    /// Whether the responses of this method have an order.
+    /// Whether the responses of this method are subject to ordering.
     pub(super) fn applies_to(method: Method) -> bool {
         matches!(method, Method::Range | Method::Put | Method::DeleteRange | Method::Txn)
     }
 
-    /// The newest revision now. A response to a request that begins now must not be older.
+    /// Returns the current mark. The response to a request that begins now must not be older.
     pub(super) fn newest(&self) -> Mark {
         self.0.get()
     }
 
-    /// Whether the client may get this response to a request that began at `start`. If so, it counts for later requests.
+    /// Whether the client may receive this response to a request that began at the mark `start`. An accepted response
+    /// advances the mark.
     ///
     /// # Errors
     /// A message cannot be decoded.
@@ -68,7 +69,7 @@ impl RevisionOrdering {
     ) -> Result<bool, Status> {
         let revision = decode::<HeaderOnly>(response)?.header.unwrap_or_default().revision;
         let mut mark = self.0.get();
-        // Writes are in the order of the cluster anyway, and must not be sent twice.
+        // Writes are always ordered by the cluster, and must not be sent twice.
         if method == Method::Range {
             let is_older = revision < start.revision;
             if is_older && decode::<RangeRequest>(request)?.serializable {
@@ -86,10 +87,10 @@ impl RevisionOrdering {
         Ok(true)
     }
 
-    /// The error when `attempts` answers were too old.
+    /// Checks whether to retry after `attempts` stale responses.
     ///
     /// # Errors
-    /// There are enough attempts for this number of endpoints.
+    /// The retry limit for this number of endpoints is exceeded.
     pub(super) fn check_attempts(attempts: usize, endpoints: usize) -> Result<(), Status> {
         if attempts <= ATTEMPTS * endpoints {
             return Ok(());

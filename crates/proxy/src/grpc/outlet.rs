@@ -1,11 +1,12 @@
-//! An outlet queues the framed messages for one stream of a client, in their order.
+//! An outlet is the ordered queue of framed messages for one client stream.
 //!
 //! ```text
 //! task of the stream ──push──> ResponseSender ──> ResponseReceiver ──> HTTP/2
 //!        ^─────────────── capacity ──────────────┘
 //! ```
-//! The outlet takes every message, but its producers wait, or find another way, when more than [`FULL_BYTES`] wait. When many
-//! clients stop to read, each outlet takes less, so that all of them fit into the memory.
+//!
+//! An outlet accepts every message, but its producers wait or fall back once more than [`FULL_BYTES`] are queued. When
+//! many clients stop reading, the limit per outlet shrinks, so that all of them fit into memory.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -21,18 +22,18 @@ use tonic::{Code, Status};
 
 use super::forward::CallGuard;
 
-/// Bytes of messages that wait for a client. With more, nothing is read for it from the servers.
+/// Limit on the bytes queued for a client. Above it, the proxy stops reading from the servers for that client.
 pub(super) const FULL_BYTES: usize = 1 << 20;
 /// The limit for events of shared watches. It is higher, so that a burst does not detach the client from its group.
 const SHARED_BYTES_MAX: usize = 8 << 20;
-/// The same for all clients together. With more, each of them has capacity for [`CHUNK_BYTES`].
+/// The limit for all clients together. Above it, each client is limited to [`CHUNK_BYTES`].
 const TOTAL_BYTES_MAX: usize = 1 << 30;
-/// Larger pieces that many clients get are not copied for each of them.
+/// Shared data larger than this is not copied for each client.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 /// Bytes that are sent at once.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Bytes that wait for all clients together.
+/// The total number of bytes queued for all clients.
 #[derive(Clone, Default)]
 pub(super) struct Backlog(Arc<AtomicUsize>);
 
@@ -54,17 +55,17 @@ pub(super) struct ResponseReceiver(Arc<Mutex<Queue>>);
 struct Queue {
     /// Whole messages, or parts of large ones.
     chunks: VecDeque<Bytes>,
-    /// Small messages behind the chunks.
+    /// Small messages that follow `chunks`.
     small: BytesMut,
     bytes: usize,
     all: Backlog,
-    /// Each chunk must have whole messages, because it is compressed.
+    /// Whether each chunk must contain whole messages, because it will be compressed.
     whole_messages: bool,
     end: Option<Status>,
     count: CallGuard,
     is_closed: bool,
     client: Option<Waker>,
-    /// Waits for capacity, or for the end of the client.
+    /// Wakes the producer when there is capacity, or when the client disconnects.
     producer: Option<Waker>,
     /// Whether the producer waits for capacity.
     is_producer_blocked: bool,
@@ -118,12 +119,12 @@ impl ResponseSender {
         self.0.lock().count.received(message);
     }
 
-    /// Whether so much waits that the client must read first.
+    /// Whether the queue is full, so that producers must wait for the client to read.
     pub(super) fn is_full(&self) -> bool {
         self.0.lock().is_full()
     }
 
-    /// Waits until the client has read something, if the outlet is full. False if the client is gone.
+    /// Waits until the outlet is not full. Returns false if the client has disconnected.
     pub(super) async fn wait_for_capacity(&self) -> bool {
         self.wait(|queue| {
             queue.is_producer_blocked = queue.is_full() && !queue.is_closed;

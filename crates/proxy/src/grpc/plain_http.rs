@@ -23,7 +23,7 @@ use super::loops::{LOOP_MESSAGE, add_visited, visited};
 use super::proxy::Proxy;
 use super::upstream::default_headers;
 
-/// How long a server may take to read a key, and to create a watch; etcd's.
+/// Timeouts for reading a key and for creating a watch, as in etcd.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Any key will do.
@@ -32,7 +32,7 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(30);
 const METRICS_BYTES_MAX: usize = 64 << 20;
 const METRICS_TYPE: &str = "text/plain; version=0.0.4";
 
-/// Answers a request. Profiles are only for the address of the clients.
+/// Handles a request. Profiles are served only on the client address.
 pub(super) async fn serve<B>(
     proxy: Rc<Proxy>,
     request: Request<B>,
@@ -115,7 +115,7 @@ async fn self_check(proxy: &Proxy) -> Result<(), String> {
     let watch = async {
         let mut stream = proxy.upstream.open("/etcdserverpb.Watch/Watch", &default_headers()).await;
         stream.send(&request);
-        // A response says that the server is there, whatever it is.
+        // Any response shows that the server is reachable.
         let _ = stream.next(METRICS_BYTES_MAX).await;
     };
     timeout(WATCH_TIMEOUT, watch).await.map_err(|_| "WATCH TIMEOUT".to_owned())

@@ -31,17 +31,17 @@ pub(super) struct Proxy {
     pub(super) methods: Arc<MethodCounters>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) namespace: Arc<Namespace>,
-    /// The responses that wait for all clients of streams.
+    /// The size of the responses queued for all streaming clients.
     pub(super) backlog: Backlog,
     pub(super) ordering: Option<RevisionOrdering>,
     pub(super) id: ProxyId,
 }
 
 impl Proxy {
-    /// Finds the endpoints, and begins to connect with them.
+    /// Discovers the endpoints, and starts connecting to them.
     ///
     /// # Errors
-    /// A domain without endpoints, or certificates that cannot be used.
+    /// No endpoints are found, or the certificates cannot be loaded.
     pub(super) async fn new(settings: Settings) -> Result<Rc<Self>, StartError> {
         let found = settings.discovery.find().await?;
         let found: Vec<String> = found.into_iter().map(|found| found.url).collect();
@@ -69,10 +69,10 @@ impl Proxy {
         }))
     }
 
-    /// Sends a message of the proxy or a client, and waits for the only message of the response.
+    /// Makes a unary call for the proxy or for a client, and returns the response message.
     ///
     /// # Errors
-    /// The status of the server, or that of a lost connection.
+    /// The server returns an error, or the connection is lost.
     pub(super) async fn unary(
         &self,
         method: Method,
@@ -114,10 +114,10 @@ impl Proxy {
     }
 }
 
-/// The settings for connections to the servers.
+/// Builds the settings for connections to the servers.
 ///
 /// # Errors
-/// Files that cannot be used; the text is etcd's.
+/// The TLS files cannot be used. The message matches etcd's.
 fn dial_options(settings: &Settings) -> Result<DialOptions, String> {
     if let Some(info) = &settings.server_tls {
         check_common_name(info)?;
@@ -138,7 +138,8 @@ fn dial_options(settings: &Settings) -> Result<DialOptions, String> {
     Ok(DialOptions { tls, secure, keep_alive: settings.keep_alive })
 }
 
-/// Refuses a certificate with a common name: with `--client-cert-auth`, the servers would take each client for that user.
+/// Rejects a certificate with a common name. With `--client-cert-auth`, the servers would treat every client as that
+/// user.
 fn check_common_name(info: &TlsInfo) -> Result<(), String> {
     let Some(path) = &info.cert_file else { return Ok(()) };
     let Ok(certificate) = CertificateDer::from_pem_file(path) else { return Ok(()) };

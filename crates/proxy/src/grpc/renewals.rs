@@ -1,14 +1,16 @@
-//! Renews leases: clients with the same rights share streams to the cluster.
+//! Renews leases. Clients with the same credentials share streams to the cluster.
 //!
 //! ```text
 //! client ──> serve ──renew──> RenewalStream ── one request for each lease ──> server
 //!               ^────────────── the response, for all who wait for it ─┘
 //! ```
-//! A server renews the leases of one stream one after the other, so there are several streams, and a lease has its own among them.
 //!
-//! A lease has one request in flight. Clients that ask after it share the next one, so no TTL begins before its client asked.
-//! Nothing is renewed unless a client asks, so a lease ends when its clients are gone.
-//! etcd's proxy renews leases by itself, and they live longer.
+//! A server handles the renewals of one stream sequentially, so there are several streams, and each lease is assigned
+//! to one of them.
+//!
+//! A lease has at most one request in flight. Clients that ask after it was sent share the next request, so a TTL never
+//! starts before its client asked. A lease is renewed only when a client asks, so it expires once its clients are gone.
+//! etcd's proxy renews leases by itself, which makes them live longer.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -31,17 +33,18 @@ use super::stream_key::StreamKey;
 use super::upstream::{BidiStream, StreamEnd, Upstream};
 use crate::grpc::requests::RequestReader;
 
-/// Requests of one client that wait for their responses. With more, the proxy reads no further ones.
+/// Maximum number of pending renewals per client. At the limit, the proxy stops reading that client's requests.
 const IN_FLIGHT_MAX: usize = 10_000;
 const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 /// A response has a header and two numbers.
 const RESPONSE_BYTES_MAX: usize = 1 << 10;
 
-/// Streams for clients with the same rights.
+/// Number of streams for clients with the same credentials.
 const STREAMS: i64 = 16;
 /// How long a stream without requests stays open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a server may be silent while clients wait. Leases end after a few seconds, and another server may answer.
+/// How long a server may stay silent while clients wait. Leases expire within seconds, and another server may be
+/// responsive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type RenewalResult = Result<Bytes, Status>;
@@ -56,7 +59,7 @@ pub(super) struct Renewals {
 type RenewalStreams = RefCell<HashMap<(StreamKey, i64), Rc<RenewalStream>>>;
 
 struct RenewalStream {
-    /// Who waits for the renewal of a lease.
+    /// The clients waiting for a renewal, by lease id.
     waiting: RefCell<HashMap<i64, Waiters>>,
     /// Leases whose renewal has to be sent.
     requests: mpsc::UnboundedSender<i64>,
@@ -66,7 +69,7 @@ struct RenewalStream {
 struct Waiters {
     /// In the order of their arrival.
     clients: Vec<oneshot::Sender<RenewalResult>>,
-    /// How many of them asked before the request in flight was sent.
+    /// Number of clients that asked before the in-flight request was sent.
     covered: usize,
 }
 
@@ -94,7 +97,7 @@ impl Renewals {
         Rc::clone(stream)
     }
 
-    /// Renews a lease; the response of the server as it came.
+    /// Renews a lease, and returns the server's response unchanged.
     ///
     /// # Errors
     /// The server ended the stream.
@@ -209,7 +212,7 @@ impl RenewalStream {
     }
 }
 
-/// Answers a client's stream of renewals.
+/// Serves a client's keep-alive stream.
 pub(super) fn serve(
     renewals: &Rc<Renewals>,
     backlog: &Backlog,
@@ -230,8 +233,8 @@ pub(super) fn serve(
     grpc::stream(response, encoding, None)
 }
 
-/// Starts a renewal for each request. When the client has sent all, the stream ends behind the last response. When the client is
-/// gone, nothing more is renewed for it.
+/// Starts a renewal for each request. After the client half-closes, the stream ends once the last response is sent. If
+/// the client disconnects, nothing more is renewed for it.
 async fn read(
     leases: &Rc<Renewals>,
     mut reader: RequestReader,

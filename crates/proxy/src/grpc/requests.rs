@@ -7,7 +7,7 @@ use bytes::Bytes;
 use etched_net::grpc::MessageReader;
 use tonic::Status;
 
-/// A call whose incomplete message would pass this sum fails with `too many requests`.
+/// Maximum total size of partly received messages. A call that would exceed it fails with `too many requests`.
 const PARTIAL_BYTES_MAX: usize = 512 << 20;
 /// This many bytes of each message are exempt from the limit, so that small requests always work.
 const EXEMPT_BYTES: usize = 8 << 10;
@@ -43,7 +43,7 @@ impl RequestReader {
     }
 }
 
-/// The part of [`PARTIAL_BYTES`] that one message has.
+/// One message's share of [`PARTIAL_BYTES`].
 struct Reservation(usize);
 
 impl Reservation {

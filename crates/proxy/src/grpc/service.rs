@@ -1,4 +1,4 @@
-//! Answers the calls of clients: finds out what a call needs, and passes it on.
+//! Dispatches client calls, and forwards them to the cluster.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ use super::requests::RequestReader;
 use super::upstream::{UpstreamResponse, forwarded_headers};
 use super::{members, renewals, watch};
 
-/// Longest message of a client, if the proxy may not send longer ones; gRPC's default.
+/// gRPC's default limit on the size of a client's message. It applies unless the proxy's send limit is higher.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 impl Proxy {
@@ -99,7 +99,7 @@ impl Proxy {
         }
     }
 
-    /// Passes a response on as it comes.
+    /// Forwards a call, and streams its response back as it arrives.
     async fn forward(
         &self,
         method: Method,
@@ -149,7 +149,7 @@ impl Proxy {
     }
 }
 
-/// Answers one call of the client at this address.
+/// Handles one call from the client at this address.
 pub(super) async fn serve(
     proxy: Rc<Proxy>,
     request: Request<RequestBody>,
@@ -179,7 +179,7 @@ pub(super) async fn serve(
     response.unwrap_or_else(|status| grpc::error(&status))
 }
 
-/// Passes a response on by whole messages, which are logged or lose their namespace.
+/// Forwards a response one whole message at a time, so that each can be logged or have its namespace stripped.
 struct DecodedBody {
     method: Method,
     namespace: Option<Arc<Namespace>>,

@@ -12,35 +12,35 @@ pub struct Settings {
     pub listen_addr: String,
     /// A URL that serves only health and metrics, if it is not empty.
     pub metrics_addr: String,
-    /// Certificates and rules for clients; none without TLS.
+    /// The TLS settings for client connections, or None without TLS.
     pub client_tls: Option<TlsInfo>,
 
-    /// Used if the discovery finds none.
+    /// The endpoints to use if discovery finds none.
     pub endpoints: Vec<String>,
     pub discovery: Discovery,
-    /// Pause between two requests for the list of members, whose client URLs become the endpoints. Zero for never.
+    /// How often the endpoints are replaced with the members' client URLs. Zero disables this.
     pub sync_interval: Duration,
-    /// Certificates for the servers; none without TLS.
+    /// The TLS settings for connections to the servers, or None without TLS.
     pub server_tls: Option<TlsInfo>,
     pub skip_verify: bool,
     pub keep_alive: KeepAlive,
     pub max_send_bytes: usize,
     pub max_recv_bytes: usize,
 
-    /// Stands in the list of members, if it is not empty.
+    /// The URL that the proxy reports in the member list, if not empty.
     pub advertise_url: String,
-    /// Prefix of the keys by which proxies find each other, and how many seconds they stay after the end of a proxy.
+    /// The key prefix under which proxies register, and the TTL of a registration in seconds.
     pub resolver: Option<Resolver>,
-    /// Put before each key.
+    /// The prefix added to every key.
     pub namespace: String,
 
     pub max_streams: u32,
-    /// Pings to silent clients; none if the interval is zero.
+    /// The idle time before a client is pinged. Zero disables pings.
     pub ping_interval: Duration,
     pub ping_timeout: Duration,
 
     pub pprof: bool,
-    /// No serializable read is older than one that was answered before.
+    /// Whether a serializable read must be at least as recent as all earlier responses.
     pub ordering: bool,
     pub log_messages: bool,
 }

@@ -16,14 +16,14 @@ pub(super) struct StreamKey {
 }
 
 impl StreamKey {
-    /// Those of a client with these headers.
+    /// Builds the key for a client with these headers.
     pub(super) fn from_headers(headers: &HeaderMap) -> Self {
         let token = headers.get("token").or_else(|| headers.get("authorization"));
         let needs_leader = headers.get(NEEDS_LEADER).is_some_and(|value| value == "true");
         Self { token: token.cloned(), needs_leader, visited: visited(headers) }
     }
 
-    /// The headers of a stream with these rights.
+    /// Returns the request headers for a stream with this key.
     pub(super) fn headers(&self) -> HeaderMap {
         let mut headers = default_headers();
         if let Some(token) = &self.token {

@@ -17,18 +17,17 @@ use tokio::time::{sleep, timeout};
 
 use super::DialOptions;
 
-/// How long an endpoint may take to accept a connection, with its TLS handshake; etcd's.
+/// Timeout for connecting to an endpoint, including the TLS handshake, as in etcd.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of one response that wait for its client.
+/// The stream window, which limits the bytes of one response that are buffered for its client.
 const STREAM_WINDOW: u32 = 1 << 20;
-/// Bytes of all responses that wait for their clients. It is the maximum: with a smaller window, clients that read slowly would
-/// hold up all the others.
+/// The connection window, set to the protocol's maximum. With a smaller window, slow clients would block all others.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// Memory for small frames that wait. Only the windows limit them, so that a busy watch does not end the connection.
+/// h2's budget for small queued frames. Only the windows limit them, so that a busy watch cannot close the connection.
 const FRAMES_BUDGET: usize = usize::MAX >> 1;
-/// Streams that were reset by clients and may still get frames.
+/// Maximum number of reset streams that are remembered because they may still receive frames.
 const RESET_STREAMS_MAX: usize = 100_000;
-/// gRPC clients do not ping more often.
+/// The minimum ping interval of gRPC clients.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// Pings to the servers.
@@ -37,11 +36,11 @@ pub struct KeepAlive {
     /// Zero for no pings.
     pub interval: Duration,
     pub timeout: Duration,
-    /// Also while no call is open.
+    /// Whether to ping even while no call is open.
     pub without_calls: bool,
 }
 
-/// A connection that is open, until all clones of it and all calls are gone.
+/// A connection, which stays open until all its clones and calls are dropped.
 #[derive(Clone)]
 pub(super) struct Connection {
     requests: SendRequest<Bytes>,
@@ -51,7 +50,7 @@ pub(super) struct Connection {
 /// The open calls of a connection.
 pub(super) struct OpenCalls {
     open: AtomicUsize,
-    /// Told when a call ends.
+    /// Notified when a call ends.
     ready: Arc<Notify>,
 }
 
@@ -84,10 +83,10 @@ impl Connection {
     }
 }
 
-/// Connects to an endpoint. The future beside the connection serves it and ends with it.
+/// Connects to an endpoint. The returned future drives the connection, and completes when it closes.
 ///
 /// # Errors
-/// The endpoint cannot be reached, does not speak TLS or HTTP/2, or does not answer.
+/// The endpoint cannot be reached, does not speak TLS or HTTP/2, or does not respond.
 pub(super) async fn open(
     endpoint: &Endpoint,
     dial: &DialOptions,
@@ -111,7 +110,7 @@ pub(super) async fn open(
         let mut connection = pin!(async { connection.await.map_err(io::Error::other) });
         run_buffered::<_, _, io::Error>(&socket, connection.as_mut()).await
     });
-    // The system accepts connections also for a process that hangs.
+    // Ping first, because the kernel accepts connections even for a hung process.
     let pong = tokio::select! {
         ended = &mut serving => {
             return Err(ended.err().unwrap_or_else(|| io::Error::other("connection closed")));

@@ -1,4 +1,4 @@
-//! A call in which both sides send many messages.
+//! A bidirectional streaming call to a server.
 
 use std::future::{Future as _, poll_fn};
 use std::pin::Pin;
@@ -23,12 +23,12 @@ pub(in crate::grpc) struct BidiStream {
     pub(super) call: OpenCallGuard,
     /// Changes periodically, and at the first probe that finds no leader.
     pub(in crate::grpc) refresh_due: watch::Receiver<()>,
-    /// Changes when the member has no leader and another one has.
+    /// Changes when this member has no leader but another endpoint has one.
     failover: watch::Receiver<()>,
 }
 
 enum ResponseState {
-    /// The head comes with the first message.
+    /// The response headers arrive with the first message.
     AwaitingHeaders(ResponseFuture),
     Streaming(UpstreamResponse),
 }
@@ -64,7 +64,7 @@ impl BidiStream {
         matches!(&self.state, ResponseState::Streaming(response) if response.headers.contains_key(name))
     }
 
-    /// Sends a message. If the call has ended, [`Self::next`] says so.
+    /// Sends a message. If the call has ended, [`Self::next`] reports it.
     pub(in crate::grpc) fn send(&mut self, message: &impl Message) {
         let _ = self.body.send_data(frame(&message.encode_to_vec()), false);
     }

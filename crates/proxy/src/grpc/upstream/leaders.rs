@@ -1,7 +1,7 @@
-//! Finds the endpoints that have no leader, so that calls and streams go to the others.
+//! Detects endpoints without a leader, so that calls and streams go to the others.
 //!
-//! A probe is a health check that requires a leader. It needs no login, and etcd refuses it in the same way. A member of
-//! etched also refuses it while it is cut off or its disk hangs.
+//! A probe is a health check that requires a leader. It needs no authentication, and etcd rejects it in the same way as
+//! etched. An etched member also rejects it while it is partitioned or its disk hangs.
 
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -19,11 +19,12 @@ const LEARNER: &str = "etcdserver: rpc not supported for learner";
 
 /// The pause between two probes of an endpoint.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A member that does not answer in this time counts as one without a leader.
+/// A member that does not respond within this time is treated as having no leader.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many failed probes in a row, the streams fail over. A single probe may fail because of an election.
 const FAILOVER_THRESHOLD: u32 = 2;
-/// How often watch streams request progress. A frozen member cannot answer the request before a failover.
+/// How often watch streams request progress. This is periodic because a frozen member cannot respond just before a
+/// failover.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Probes the endpoints until the proxy ends. With a single endpoint there is no choice, and no probe.
@@ -48,7 +49,7 @@ pub(super) async fn monitor(upstream: Weak<Upstream>) {
             links.iter().map(|link| tokio::task::spawn_local(probe(Rc::clone(link)))).collect();
         let mut any_has_leader = false;
         for (index, probe) in probes.into_iter().enumerate() {
-            // A stream cannot move to a former endpoint.
+            // A stream cannot fail over to a removed endpoint.
             any_has_leader |= probe.await.unwrap_or(false) && index < current;
         }
         for link in links.iter().filter(|link| link.failed_probes.get() >= FAILOVER_THRESHOLD) {
@@ -63,7 +64,7 @@ pub(super) async fn monitor(upstream: Weak<Upstream>) {
 async fn probe(link: Rc<EndpointPool>) -> bool {
     let has_leader = match CallSlot::try_acquire(&link) {
         Some(slot) => timeout(TIMEOUT, has_leader(slot)).await.unwrap_or(Some(false)),
-        // Streams are left on a retired connection, and the member accepts no new one.
+        // Streams remain on a retired connection, and the member accepts no new connection.
         None if !link.is_connected() && !link.failover.is_closed() => Some(false),
         None => None,
     };

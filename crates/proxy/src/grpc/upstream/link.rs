@@ -1,7 +1,7 @@
-//! An endpoint of the cluster and the connections to it.
+//! A cluster endpoint and its connection pool.
 //!
-//! There is one connection, and more only while the server allows no further call on it. A connection that can open no more
-//! calls is replaced at once, and serves its open calls to their end.
+//! The pool has one connection, and opens more only when the server's stream limit is reached. A connection that can no
+//! longer open calls is replaced immediately, and its open calls run to completion.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use tonic::Status;
 use super::DialOptions;
 use super::connection::{self, Connection, OpenCalls};
 
-/// Pauses between two attempts to connect with an endpoint.
+/// Bounds of the backoff between connection attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
 
@@ -26,20 +26,21 @@ pub(super) struct EndpointPool {
     pub(super) address: String,
     endpoint: Endpoint,
     connections: RefCell<Vec<Connection>>,
-    /// Probes in a row that have found no leader.
+    /// Number of consecutive probes that found no leader.
     pub(super) failed_probes: Cell<u32>,
     /// Tells the open streams to request progress: periodically, and at the first failed probe.
     pub(super) refresh_due: watch::Sender<()>,
-    /// Tells the open streams to go on at another endpoint.
+    /// Tells the open streams to fail over to another endpoint.
     pub(super) failover: watch::Sender<()>,
-    /// Told when another connection may be needed.
+    /// Notified when another connection may be needed.
     needs_connection: Notify,
-    /// Connects until the endpoint is removed.
+    /// The task that keeps connecting until the endpoint is removed.
     task: RefCell<Option<AbortHandle>>,
 }
 
 impl EndpointPool {
-    /// Connects as long as the endpoint is not removed. `ready` is told of new connections and of calls that end.
+    /// Creates a pool that keeps connecting until the endpoint is removed. `ready` is notified when a connection opens
+    /// or a call ends.
     pub(super) fn start(address: &str, dial: &Rc<DialOptions>, ready: &Arc<Notify>) -> Rc<Self> {
         let link = Rc::new(Self {
             address: address.to_owned(),
@@ -57,7 +58,7 @@ impl EndpointPool {
         link
     }
 
-    /// A connection that can open another call. If there is none, the link opens one.
+    /// Returns a connection with capacity for another call. If there is none, the pool starts opening one.
     pub(super) fn connection(&self) -> Option<Connection> {
         let connections = self.connections.borrow();
         let found = connections.iter().find(|connection| connection.has_capacity()).cloned();
@@ -115,7 +116,7 @@ impl EndpointPool {
         }
     }
 
-    /// Connections that are open serve their calls to the end.
+    /// Stops connecting. Calls on open connections run to completion.
     pub(super) fn remove(&self) {
         self.connections.take();
         if let Some(task) = &*self.task.borrow() {

@@ -5,8 +5,9 @@
 //!            ^ waits for one
 //! EndpointPool, one for each endpoint: connects, and connects again when a connection opens no more calls
 //! ```
-//! Calls wait until an endpoint can be reached, as in etcd's proxy: the client decides how long. A call that the server
-//! surely has not seen is sent again, and so is a call that only reads.
+//!
+//! As in etcd's proxy, a call waits until an endpoint is reachable, and the client decides for how long. A call is
+//! retried if the server has certainly not seen it, or if it is read-only.
 
 mod connection;
 mod duplex;
@@ -39,7 +40,7 @@ pub(super) use received::UpstreamResponse;
 /// How the servers are reached.
 pub(super) struct DialOptions {
     pub(super) tls: etched_tls::Client,
-    /// Endpoints without a scheme have TLS.
+    /// Whether endpoints without a scheme use TLS.
     pub(super) secure: bool,
     pub(super) keep_alive: KeepAlive,
 }
@@ -47,7 +48,7 @@ pub(super) struct DialOptions {
 pub(super) struct Upstream {
     dial: Rc<DialOptions>,
     links: RefCell<Vec<Rc<EndpointPool>>>,
-    /// Former endpoints. They get no calls, but are probed as long as they have streams that can fail over.
+    /// Removed endpoints. They get no new calls, but are probed while they have streams that can fail over.
     draining: RefCell<Vec<Rc<EndpointPool>>>,
     round_robin: Cell<usize>,
     /// Notified when a connection may have capacity for a call.
@@ -65,7 +66,7 @@ struct CallSlot {
 enum CallError {
     /// The server has not seen the call.
     NotProcessed,
-    /// The connection was lost, and the server may have done what was asked.
+    /// The connection was lost, and the server may have executed the call.
     MaybeProcessed(Status),
     /// Only this call has failed, and would fail again.
     Permanent(Status),
@@ -85,7 +86,7 @@ impl Upstream {
         upstream
     }
 
-    /// Replaces the endpoints. Calls to a removed one still end.
+    /// Replaces the endpoints. Calls in flight to a removed endpoint run to completion.
     pub(super) fn set_endpoints(&self, endpoints: &[String]) {
         let mut links = self.links.borrow_mut();
         links.retain(|link| {
@@ -125,7 +126,7 @@ impl Upstream {
         self.round_robin.replace(self.round_robin.get().wrapping_add(1))
     }
 
-    /// Connects as calls do, but for other protocols than gRPC.
+    /// Returns the dial options, so that protocols other than gRPC can connect in the same way.
     pub(super) fn dial(&self) -> &DialOptions {
         &self.dial
     }
@@ -149,7 +150,7 @@ impl Upstream {
                 .filter(|link| !needs_leader || link.failed_probes.get() == 0)
                 .find_map(CallSlot::try_acquire)
         };
-        // If an endpoint with a leader only lacks a free stream, it soon has another connection.
+        // If an endpoint with a leader merely has no free stream, it will soon have another connection.
         let is_usable =
             |link: &Rc<EndpointPool>| link.failed_probes.get() == 0 && link.is_connected();
         find(links.iter().any(is_usable))
@@ -197,10 +198,10 @@ impl Upstream {
         Ok(UpstreamResponse::new(response, Some(slot.call)))
     }
 
-    /// Gets a plain document over a connection for calls, which is possible with TLS.
+    /// Sends a plain HTTP GET over a gRPC connection, which works only with TLS.
     ///
     /// # Errors
-    /// The server does not answer, or the document is too long.
+    /// The server does not respond, or the body exceeds `limit`.
     pub(super) async fn get(
         &self,
         path: &str,
@@ -232,7 +233,7 @@ impl Upstream {
         Ok(document.freeze())
     }
 
-    /// Opens a call with many messages.
+    /// Opens a bidirectional streaming call.
     pub(super) async fn open(&self, path: &str, headers: &HeaderMap) -> BidiStream {
         loop {
             let mut slot = self.pick().await;
@@ -250,7 +251,7 @@ impl CallSlot {
         Some(Self { requests, call, link: Rc::clone(link) })
     }
 
-    /// Sends the head of a call.
+    /// Sends the request headers of a call.
     async fn send_headers(
         &mut self,
         path: &str,
@@ -261,7 +262,7 @@ impl CallSlot {
         self.send(request, false).await
     }
 
-    /// Opens a stream. If the connection opens no more of them, its link gets another one.
+    /// Opens a stream. If the connection can open no more streams, it is retired and the pool replaces it.
     async fn send(
         &mut self,
         request: Request<()>,
@@ -284,8 +285,8 @@ pub(super) fn default_headers() -> HeaderMap {
     headers
 }
 
-/// The headers of a client that the server gets. The proxy unpacks compressed messages, and the server should not compress its
-/// answers.
+/// Returns the client's headers to forward to the server. The proxy decompresses requests, and the server should not
+/// compress its responses.
 pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     const HOP_BY_HOP: [&str; 4] =
         ["host", "content-length", "grpc-encoding", "grpc-accept-encoding"];
@@ -296,10 +297,10 @@ pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     headers
 }
 
-/// What became of a call whose connection failed.
+/// Determines from an h2 error whether the server may have processed the call.
 fn classify_error(error: &h2::Error) -> CallError {
     let refused = error.reason() == Some(Reason::REFUSED_STREAM);
-    // The server names the last call that it has seen, and the library fails the others with this error.
+    // GOAWAY names the last stream that the server has seen, and h2 fails the later streams with this error.
     if refused || (error.is_go_away() && error.is_remote()) {
         return CallError::NotProcessed;
     }

@@ -1,8 +1,8 @@
-//! Encodes requests that can read a range again, as etcd's proxy does.
+//! Re-encodes requests that can read a range, as etcd's proxy does.
 //!
-//! etcd before 3.7.5 takes a range end that is present but empty for the end of all keys, and checks the permission for
-//! the first key only. The usual encoding leaves such a field out. DeleteRange needs nothing, because etcd encodes it
-//! again for its log.
+//! etcd before 3.7.5 treats a present but empty range end as the end of the key space, yet checks permission only for
+//! the first key. The canonical encoding omits such a field. DeleteRange needs no re-encoding, because etcd re-encodes
+//! it for its raft log.
 
 use bytes::Bytes;
 use etched_net::grpc::{self, Method, PREFIX_LEN};
@@ -13,10 +13,10 @@ use etched_proto::txn;
 use prost::{DecodeError, Message};
 use tonic::Status;
 
-/// The frame of a request as the server gets it.
+/// Returns the request frame to send to the server.
 ///
 /// # Errors
-/// The request cannot be decoded. The status is the one that a server of etched gives.
+/// The request cannot be decoded. The status matches what an etched server would return.
 pub(super) fn normalise(path: &str, frame: Bytes) -> Result<Bytes, Status> {
     let message = frame.slice(PREFIX_LEN..);
     let encoded = match Method::from_path(path) {

@@ -1,4 +1,4 @@
-//! A response of a server, as it comes.
+//! A server's response, read as it arrives.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use super::connection::OpenCallGuard;
 use super::interrupted;
 use crate::grpc::message::MessageDecoder;
 
-/// The body of a response, and its head.
+/// The headers and body of a response.
 pub(in crate::grpc) struct UpstreamResponse {
     pub(in crate::grpc) headers: HeaderMap,
     status: StatusCode,
@@ -40,7 +40,7 @@ impl UpstreamResponse {
         self.headers.contains_key("grpc-status").then(|| parse_status(&self.headers))
     }
 
-    /// Whether the last error was that of the connection, and not the server's.
+    /// Whether the last error came from the connection rather than from the server.
     pub(in crate::grpc) fn is_lost(&self) -> bool {
         self.is_lost
     }
@@ -50,7 +50,7 @@ impl UpstreamResponse {
         interrupted(error)
     }
 
-    /// The next bytes; None after the status OK.
+    /// Returns the next bytes, or None once the call has succeeded.
     pub(in crate::grpc) fn poll_data(
         &mut self,
         cx: &mut Context<'_>,
@@ -78,10 +78,10 @@ impl UpstreamResponse {
 }
 
 impl UpstreamResponse {
-    /// The only message of a response.
+    /// Reads the single message of a unary response.
     ///
     /// # Errors
-    /// The status of the server, or that of a lost connection.
+    /// The server returns an error, or the connection is lost.
     pub(in crate::grpc) async fn unary_message(mut self, limit: usize) -> Result<Bytes, Status> {
         if let Some(status) = self.trailers_only_status() {
             return Err(status);
@@ -89,9 +89,9 @@ impl UpstreamResponse {
         let mut decoder = MessageDecoder::default();
         while let Some(data) = poll_fn(|cx| self.poll_data(cx)).await {
             decoder.push(&data?);
-            // Refuses a long message before all of it has come.
+            // This rejects an oversized message before all of it has arrived.
             if let Some(message) = decoder.next(limit)? {
-                // The status comes behind the message.
+                // The status follows the message.
                 while let Some(data) = poll_fn(|cx| self.poll_data(cx)).await {
                     data?;
                 }
@@ -111,7 +111,7 @@ impl ChunkSource for UpstreamResponse {
     }
 }
 
-/// The status that these headers or trailers have.
+/// Parses the gRPC status from headers or trailers.
 fn parse_status(headers: &HeaderMap) -> Status {
     Status::from_header_map(headers)
         .unwrap_or_else(|| Status::internal("server closed the stream without sending trailers"))

@@ -1,4 +1,4 @@
-//! A client's stream of watches.
+//! Serves one client's watch stream.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -28,11 +28,11 @@ use crate::grpc::requests::RequestReader;
 use crate::grpc::stream_key::StreamKey;
 use crate::grpc::upstream::StreamEnd;
 
-/// Watches that the server has not answered. With more, no further request is read.
+/// Maximum number of pending create requests. At the limit, no further request is read.
 const REQUESTED_MAX: usize = 256;
 /// Pause before a lost stream is opened again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// What etcd says when a client chooses a number that it uses already.
+/// etcd's error message for a watch id that is already in use.
 const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 pub(super) struct Client {
@@ -42,16 +42,16 @@ pub(super) struct Client {
     user: User,
     outlet: ResponseSender,
     watchers: HashMap<i64, Rc<Watcher>>,
-    /// The next number that the client has not chosen itself.
+    /// The next watch id to assign when the client does not choose one.
     next_id: i64,
-    /// The stream for watchers that do not share.
+    /// The client's dedicated stream, for watchers that do not share a watch.
     own_stream: Option<OwnStream>,
-    /// Watchers that come back from their groups.
+    /// The ids of watchers that have been detached from their groups.
     detached_rx: mpsc::UnboundedReceiver<i64>,
     detached_tx: mpsc::UnboundedSender<i64>,
     progress: Option<Rc<PendingProgress>>,
     generation: Rc<Cell<u64>>,
-    /// The header with the newest revision on the stream for single watchers.
+    /// The header with the newest revision on the dedicated stream.
     last: ResponseHeader,
 }
 
@@ -124,7 +124,7 @@ impl Client {
                 Step::Response(Ok(message)) => self.on_response(message),
                 Step::Response(Err(ended)) => self.resume(ended).await,
                 Step::Request(Ok(Some(message))) => self.on_request(&message).await,
-                // The client has no more requests, and still gets events.
+                // The client has half-closed, but still receives events.
                 Step::Request(Ok(None)) => {
                     has_requests = false;
                     Ok(())
@@ -156,7 +156,7 @@ impl Client {
         }
     }
 
-    /// Adds a watcher, with the number that the client wants or the next free one.
+    /// Adds a watcher with the id that the client requested, or with the next free id.
     async fn add(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
         let id = match request.watch_id {
             0 => self.free_id(),
@@ -185,7 +185,7 @@ impl Client {
         self.create(id, true).await
     }
 
-    /// The next number that no watcher has.
+    /// Returns the next unused watch id.
     fn free_id(&mut self) -> i64 {
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
@@ -227,7 +227,7 @@ impl Client {
 
     /// Creates a watch for a watcher that has left its group.
     async fn on_detached(&mut self, id: i64) -> Result<(), Status> {
-        // It may have been cancelled, and the number may be that of another watcher now.
+        // The watcher may have been cancelled, and its id may now belong to another watcher.
         self.generation.set(self.generation.get() + 1);
         let returns = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);
         match self.watchers.get(&id).is_some_and(returns) {
@@ -241,7 +241,7 @@ impl Client {
         if let (EventSource::Own(watch_id @ 1..), Some(own_stream)) =
             (watcher.source.get(), &mut self.own_stream)
         {
-            // The response comes from the server. The client can use the number again at once.
+            // The server sends the response. The client may reuse the id immediately.
             own_stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
         } else {
             self.confirm_cancel(id);
@@ -271,7 +271,7 @@ impl Client {
         }
     }
 
-    /// Takes a response of the stream for single watchers.
+    /// Handles a response on the dedicated stream.
     fn on_response(&mut self, message: Bytes) -> Result<(), Status> {
         let response = Response::parse(message, &self.hub.namespace)?;
         if response.revision() >= self.last.revision {
@@ -295,7 +295,7 @@ impl Client {
         if response.canceled {
             own_stream.ids.remove(&response.watch_id);
             self.push(id, &response);
-            // If the server cancelled it, the number stays taken until the client cancels it too, as in etcd.
+            // If the server cancelled the watch, its id stays in use until the client cancels it too, as in etcd.
             if let Some(watcher) = self.watcher_at(response.watch_id, id) {
                 self.remove_from_group(&watcher);
             }
@@ -320,8 +320,8 @@ impl Client {
         Ok(())
     }
 
-    /// The watcher whose watch has this number on the stream for single watchers. None if the client has cancelled it, even if
-    /// another one has its id now.
+    /// Returns the watcher whose watch has the id `number` on the dedicated stream. Returns None if the client has
+    /// cancelled it, even if another watcher now has its `id`.
     fn watcher_at(&self, number: i64, id: i64) -> Option<Rc<Watcher>> {
         let watcher = self.watchers.get(&id)?;
         (watcher.source.get() == EventSource::Own(number)).then(|| Rc::clone(watcher))
@@ -336,14 +336,14 @@ impl Client {
         if response.canceled {
             own_stream.ids.remove(&number);
             if !is_awaited {
-                // The client has done nothing wrong. It connects again, perhaps with a new token.
+                // The client is not at fault. It will reconnect, perhaps with a new token.
                 return Err(Status::unavailable("the watch was lost and cannot be created again"));
             }
             let shown = if response.watch_id == number { id } else { response.watch_id };
             self.push(shown, response);
             if let Some(watcher) = self.watcher_at(number, id) {
                 self.remove(id);
-                // As in etcd, the next watcher gets this number.
+                // As in etcd, the next watcher reuses this id.
                 if watcher.request.watch_id == 0 && self.next_id == id + 1 {
                     self.next_id = id;
                 }
@@ -383,7 +383,7 @@ impl Client {
         }
     }
 
-    /// Ends the stream for single watchers if there are none.
+    /// Closes the dedicated stream if it has no watchers.
     fn close_unused(&mut self) {
         let is_unused = |own_stream: &mut OwnStream| {
             own_stream.ids.is_empty() && own_stream.requested.is_empty()
@@ -393,7 +393,7 @@ impl Client {
             .take_if(is_unused)
             .is_some_and(|own_stream| own_stream.is_progress_pending)
         {
-            // Now only the groups can answer.
+            // Only the shared streams can report progress now.
             self.request_progress();
         }
     }
@@ -404,7 +404,7 @@ impl Client {
         self.outlet.push(&field, &response.rest);
     }
 
-    /// Asks all streams with watchers of this client how far they are.
+    /// Requests progress on every stream that serves a watcher of this client.
     fn request_progress(&mut self) {
         let mut shared_streams: Vec<Rc<SharedStream>> = Vec::new();
         for watcher in self.watchers.values().filter(|one| one.source.get() == EventSource::Shared)
@@ -451,7 +451,8 @@ impl Client {
         }
     }
 
-    /// Continues after the end of the stream for single watchers, unless the server had a reason that the client has to know.
+    /// Resumes the watchers after the dedicated stream has ended, unless the server's error must be passed on to the
+    /// client.
     async fn resume(&mut self, ended: StreamEnd) -> Result<(), Status> {
         if let StreamEnd::Status(status) = ended
             && !is_transient(&status)
@@ -482,7 +483,8 @@ impl Client {
     }
 }
 
-/// Whether another server, or the same one later, can continue. A client that needs a leader has to know that there is none.
+/// Whether the watch can be resumed, at another server or later. A "no leader" error is not transient, because a client
+/// that requires a leader must see it.
 fn is_transient(status: &Status) -> bool {
     let code = status.code();
     matches!(code, Code::Ok | Code::Unavailable | Code::Cancelled)

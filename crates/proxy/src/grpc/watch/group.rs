@@ -19,9 +19,10 @@ use crate::grpc::outlet::ResponseSender;
 use crate::grpc::stream_key::StreamKey;
 use crate::grpc::upstream::Upstream;
 
-/// How long a group waits after it has lost its shared watch. The reason may last.
+/// How long a group waits before it restarts a lost shared watch, because the cause may persist.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
-/// Most logins that are remembered. With more, all are forgotten, and new streams with their tokens share less.
+/// Maximum number of cached logins. At the limit the cache is cleared, and new streams with older tokens share fewer
+/// watches.
 const LOGINS_MAX: usize = 16_384;
 
 /// All groups.
@@ -29,7 +30,7 @@ pub(in crate::grpc) struct Hub {
     pub(super) upstream: Rc<Upstream>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) namespace: Arc<Namespace>,
-    /// Longest response of a server.
+    /// Maximum size of a server's response.
     pub(super) response_bytes_max: usize,
     groups: RefCell<HashMap<GroupKey, Rc<Group>>>,
     shared_streams: RefCell<HashMap<StreamKey, Rc<SharedStream>>>,
@@ -37,13 +38,14 @@ pub(in crate::grpc) struct Hub {
     logins: RefCell<HashMap<Vec<u8>, String>>,
 }
 
-/// Whose rights a watcher has. Users share no watch, because the server ends a watch when its user loses the permission.
+/// The user whose permissions a watcher has. Different users never share a watch, because the server cancels a watch
+/// when its user loses permission.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) enum User {
     #[default]
     Anonymous,
     Named(String),
-    /// This proxy does not know the login of this token.
+    /// A token whose login this proxy has not seen.
     Token(HeaderValue),
 }
 
@@ -61,7 +63,7 @@ pub(super) struct GroupKey {
 /// The stream from which a watcher gets its events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EventSource {
-    /// The stream of its client, where its watch has this number; 0 if the watch has to be created.
+    /// The client's dedicated stream, with the watch's id on that stream. 0 means that the watch has yet to be created.
     Own(i64),
     /// The shared stream of its group.
     Shared,
@@ -71,7 +73,7 @@ pub(super) enum EventSource {
 
 /// A watcher of a client.
 pub(super) struct Watcher {
-    /// Its number for the client.
+    /// The watch id that the client sees.
     pub(super) id: i64,
     pub(super) request: WatchCreateRequest,
     pub(super) source: Cell<EventSource>,
@@ -80,9 +82,9 @@ pub(super) struct Watcher {
     pub(super) outlet: ResponseSender,
     /// None for a watcher that does not share, because it wants large responses in fragments.
     pub(super) group: Option<Rc<Group>>,
-    /// Tells the client that this watcher needs a watch of its own.
+    /// Tells the client's task that this watcher needs a dedicated watch.
     pub(super) detached_tx: mpsc::UnboundedSender<i64>,
-    /// How often a watcher of this client changed its source.
+    /// Counts how often any watcher of this client has changed its source.
     pub(super) generation: Rc<Cell<u64>>,
 }
 
@@ -90,7 +92,7 @@ pub(super) struct Watcher {
 enum State {
     /// There is no shared watch.
     Unshared,
-    /// It was requested.
+    /// The shared watch has been requested but not yet created.
     Starting,
     Shared,
 }
@@ -98,9 +100,9 @@ enum State {
 pub(super) struct Group {
     scope: GroupKey,
     state: Cell<State>,
-    /// The members have all events before this revision.
+    /// The group's watchers have received all events before this revision.
     next_revision: Cell<i64>,
-    /// The same, but it also moves on when there are no events.
+    /// Like `next_revision`, but also advances when there are no events.
     reached: Cell<i64>,
     /// May contain watchers that have left.
     members: RefCell<Vec<Rc<Watcher>>>,
@@ -167,7 +169,8 @@ impl Hub {
         Some(Rc::clone(group))
     }
 
-    /// Lets a watcher join its group if it has all events that the group has. Two watchers without a shared watch get one.
+    /// Adds a watcher to its group if it has caught up with the group. Starts a shared watch once a group has two
+    /// watchers.
     pub(super) fn try_coalesce(self: &Rc<Self>, watcher: &Rc<Watcher>, rights: &StreamKey) {
         let Some(group) = &watcher.group else { return };
         match group.state.get() {
@@ -205,7 +208,7 @@ impl Hub {
         }
     }
 
-    /// How many watches the servers do not have thanks to the groups.
+    /// Returns how many server-side watches the groups save.
     pub(in crate::grpc) fn coalesced_watchers(&self) -> usize {
         let groups = self.groups.borrow();
         groups.values().map(|group| group.shared_count.get().saturating_sub(1)).sum()
@@ -227,12 +230,12 @@ impl Group {
         }
     }
 
-    /// A new watcher begins with a stream of its own.
+    /// Counts a new watcher, which starts with a dedicated watch.
     pub(super) fn enter(&self) {
         self.unshared_count.set(self.unshared_count.get() + 1);
     }
 
-    /// A watcher was cancelled. The shared watch ends with the last one.
+    /// Removes a cancelled watcher. The shared watch ends when the last watcher leaves.
     pub(super) fn leave(self: &Rc<Self>, watcher: &Watcher) {
         match watcher.source.replace(EventSource::Cancelled) {
             EventSource::Own(_) => self.unshared_count.set(self.unshared_count.get() - 1),
@@ -273,16 +276,16 @@ impl Group {
         watcher.next_revision.set(watcher.next_revision.get().max(self.reached.get()));
         self.shared_count.set(self.shared_count.get() - 1);
         self.unshared_count.set(self.unshared_count.get() + 1);
-        // A client that is gone has no use for it.
+        // Sending fails only if the client is gone.
         let _ = watcher.detached_tx.send(watcher.id);
     }
 
-    /// The stream with the shared watch, if the watcher is on it.
+    /// Returns the stream that carries the group's shared watch, if any.
     pub(super) fn shared_stream(&self) -> Option<Rc<SharedStream>> {
         self.shared_stream.borrow().clone()
     }
 
-    /// What the server is asked for.
+    /// Builds the create request for the shared watch.
     pub(super) fn request(&self) -> WatchCreateRequest {
         let GroupKey { key, range_end, filters, prev_kv, .. } = self.scope.clone();
         // The watch starts at the current revision, so every progress response of the stream is valid for the group.
@@ -296,7 +299,8 @@ impl Group {
         }
     }
 
-    /// The shared watch is there, and begins behind `revision`. Watchers join when they are offered again.
+    /// Records that the shared watch was created and starts after `revision`. Watchers join on their next attempt to
+    /// coalesce.
     pub(super) fn started(&self, revision: i64) {
         self.next_revision.set(revision + 1);
         self.reached.set(revision + 1);
@@ -307,7 +311,7 @@ impl Group {
         self.lost_at.get().is_none_or(|lost| lost.elapsed() > RESTART_BACKOFF)
     }
 
-    /// The shared watch was lost.
+    /// Detaches all watchers after the shared watch was lost.
     pub(super) fn dissolve(&self) {
         self.lost_at.set(Some(Instant::now()));
         self.state.set(State::Unshared);
@@ -319,7 +323,7 @@ impl Group {
         }
     }
 
-    /// Gives the members a response of the shared watch. Returns how many got it.
+    /// Delivers a response of the shared watch to the group's watchers. Returns how many received it.
     pub(super) fn deliver(&self, response: &Response) -> usize {
         let Some((first, last)) = response.events else {
             self.advance_to(response.revision());
@@ -350,7 +354,7 @@ impl Group {
         count
     }
 
-    /// The members have all events up to this revision.
+    /// Records that the group's watchers have received all events up to this revision.
     pub(super) fn advance_to(&self, revision: i64) {
         self.reached.set(self.reached.get().max(revision + 1));
     }
@@ -361,10 +365,11 @@ impl Group {
         for member in self.members.borrow().iter() {
             let is_asked =
                 member.request.progress_notify && member.source.get() == EventSource::Shared;
-            // The member that served this watcher before may have been further. A client must not go back.
+            // The server that previously served this watcher may have been further ahead. A client's revision must
+            // never go back.
             if is_asked && member.next_revision.get() <= response.revision() + 1 {
                 encode_watch_id(member.id, &mut field);
-                // A client with a full outlet learns it from the events.
+                // A client with a full outlet learns the revision from its queued events.
                 count += usize::from(member.outlet.try_push(&field, &response.rest));
             }
         }

@@ -1,4 +1,4 @@
-//! Watches: watchers of one user and range share a watch at the server.
+//! Coalesces watches: watchers with the same user and range share one watch at the server.
 //!
 //! ```text
 //! client ──> Client ── a watch of its own ──────────────────────────> server
@@ -6,12 +6,15 @@
 //!               │          v
 //!               └── Group, one for each range ──> SharedStream (one stream) ──> server
 //! ```
-//! Each watcher begins with a watch of its own. So the server checks its rights, answers its creation, and sends the history
-//! that it asks for. When it has all events that the shared watch has, it joins the group, and its own watch is cancelled.
 //!
-//! Invariants: a watcher gets each event of its range from its first revision on once and in order, wherever it is. It joins a
-//! group only if it has all events before the next one of the group, and skips those that it has already. A slow client goes
-//! back to a watch of its own, and then the server waits for it. So does everybody when the shared watch ends.
+//! Each watcher starts with a dedicated watch. The server thus checks its permissions, confirms its creation, and sends
+//! the history that it requests. Once the watcher has caught up with the shared watch, it joins the group, and its
+//! dedicated watch is cancelled.
+//!
+//! Invariants: a watcher receives each event in its range from its start revision on, exactly once and in order,
+//! whichever stream serves it. It joins a group only if it has all events before the group's next one, and skips those
+//! that it has already received. A slow client falls back to a dedicated watch, where flow control makes the server
+//! wait. All watchers fall back in this way when the shared watch ends.
 
 mod client;
 mod group;
@@ -37,7 +40,7 @@ pub(super) use group::Hub;
 
 const PATH: &str = "/etcdserverpb.Watch/Watch";
 
-/// Answers a client's stream of watches.
+/// Serves a client's watch stream.
 pub(super) fn serve(
     hub: &Rc<Hub>,
     backlog: &Backlog,

@@ -1,4 +1,4 @@
-//! The stream of a client for the watchers that do not share a watch.
+//! A client's dedicated stream, for the watchers that do not share a watch.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -14,18 +14,19 @@ use crate::grpc::upstream::{BidiStream, StreamEnd};
 pub(super) struct OwnStream {
     pub(super) stream: BidiStream,
     pub(super) refresh: Refresh,
-    /// The watchers by their numbers on this stream.
+    /// Maps the watch ids on this stream to the client's watch ids.
     pub(super) ids: HashMap<i64, i64>,
-    /// Requested watches in the order of the responses: number, watcher, and whether the client waits for the response.
+    /// Pending create requests, in response order: the id on this stream, the client's id, and whether the client
+    /// awaits the response.
     pub(super) requested: VecDeque<(i64, i64, bool)>,
-    /// The fragments of an incomplete response, by the number of its watch. The client gets them together, because Go's
-    /// client drops a response for another watcher that comes between them. A server sends one such response at a time.
+    /// The fragments of an incomplete response, by watch id. They are forwarded together, because the Go client drops a
+    /// response for another watcher that arrives between them. A server sends one fragmented response at a time.
     pub(super) fragments: HashMap<i64, Vec<Response>>,
-    /// The last number. 0 would let the server choose.
+    /// The last watch id assigned. Ids start at 1, because 0 would let the server choose.
     last_watch_id: i64,
     /// The revision of the store when the server created the last watch.
     pub(super) created_revision: i64,
-    /// Whether the client waits to hear how far these watchers are.
+    /// Whether the client is waiting for a progress response for these watchers.
     pub(super) is_progress_pending: bool,
     /// Progress requests without a response. Some never get one.
     progress_in_flight: usize,
@@ -51,7 +52,7 @@ impl OwnStream {
         }
     }
 
-    /// Requests a watch for a watcher, and returns its number.
+    /// Requests a watch for a watcher, and returns the watch's id on this stream.
     pub(super) fn create(&mut self, id: i64, request: WatchCreateRequest, is_awaited: bool) -> i64 {
         self.last_watch_id += 1;
         self.ids.insert(self.last_watch_id, id);
@@ -68,7 +69,7 @@ impl OwnStream {
         send_progress_request(&mut self.stream);
     }
 
-    /// Whether a response about the progress up to `revision` counts all watches. If not, the server is asked again.
+    /// Whether a progress response at `revision` covers all watches. If not, progress is requested again.
     pub(super) fn covers_all_watches(&mut self, revision: i64) -> bool {
         self.progress_in_flight = self.progress_in_flight.saturating_sub(1);
         if !self.requested.is_empty() {

@@ -1,11 +1,11 @@
-//! Answers a client's requests for the progress of its watchers.
+//! Handles a client's progress requests.
 //!
-//! The watchers of a client can be on several streams to the servers. Each stream is asked, and the lowest revision counts. As
-//! in etcd, there is no response while a watcher has to catch up, and the client asks again. A watcher that has later events
-//! already is left out of the response, because its client would go back and get them twice.
+//! A client's watchers can be spread over several upstream streams. Progress is requested on each, and the lowest
+//! revision is reported. As in etcd, there is no response while a watcher is catching up, and the client asks again. A
+//! watcher that has already received later events is omitted, because its client would go back and receive them twice.
 //!
-//! A watcher may be added during the call, or move to another stream. It may still miss events that the responses count. Then the
-//! call has no response, and the proxy asks the streams again.
+//! A watcher may be added, or move to another stream, while the request is pending. It may then lack events that the
+//! responses cover. In that case the responses are discarded, and the proxy requests progress again.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -18,13 +18,14 @@ use super::response::NO_WATCHER;
 use crate::grpc::outlet::ResponseSender;
 
 pub(super) struct PendingProgress {
-    /// Streams that have not answered.
+    /// Number of streams that have not responded yet.
     remaining: Cell<usize>,
     lowest: RefCell<Option<ResponseHeader>>,
     outlet: ResponseSender,
-    /// All of this client.
+    /// All watchers of this client.
     watchers: Vec<Rc<Watcher>>,
-    /// How often watchers of this client have come or changed their streams, now and when the call began.
+    /// Counts how often this client's watchers were added or changed streams. `start_generation` is its value when the
+    /// request began.
     generation: Rc<Cell<u64>>,
     start_generation: u64,
 }
@@ -51,9 +52,9 @@ impl PendingProgress {
         self.remaining.get() > 0 && self.generation.get() != self.start_generation
     }
 
-    /// Takes the response of one stream. The last one completes the response to the client.
+    /// Handles the response of one stream. After the last one, responds to the client.
     pub(super) fn on_response(&self, header: ResponseHeader) {
-        // One of them is between two streams. When it arrives, the streams are asked again.
+        // A watcher is moving between streams. Progress is requested again when it arrives.
         let is_between = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);
         if self.remaining.get() == 0 || self.is_stale() || self.watchers.iter().any(is_between) {
             return;
@@ -76,8 +77,8 @@ impl PendingProgress {
         let (ready, ahead): (Vec<&Rc<Watcher>>, Vec<_>) =
             watchers.partition(|watcher| watcher.next_revision.get() <= header.revision + 1);
         for watcher in &ready {
-            // A quiet watch resumes here, because its last event may be compacted. A server would answer no request for
-            // progress while a watch waits for the next revision.
+            // A quiet watch resumes from this revision, because its last event may be compacted. Resuming from the next
+            // revision would block the server's progress responses until that revision exists.
             watcher.next_revision.set(watcher.next_revision.get().max(header.revision));
         }
         let ids = match ahead.is_empty() {

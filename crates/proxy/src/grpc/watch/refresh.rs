@@ -1,8 +1,8 @@
 //! Requests progress periodically and before a failover, so that quiet watches can resume at another endpoint.
 //!
-//! A watch resumes at the last revision that it is known to have. Without events, that revision may be compacted. Clients
-//! do not get the responses to these requests. Only a member of etched is asked: older etcd answers ahead of events, and a
-//! watch that resumed from such a response would lose them.
+//! A watch resumes from the last revision that it is known to have reached. Without events, that revision may be
+//! compacted. The responses to these requests are not forwarded to clients. Only etched members are asked: older etcd
+//! versions send progress ahead of events, and a watch that resumed from such a response would lose them.
 
 use etched_net::grpc::ORDERED_PROGRESS;
 use etched_proto::etcdserverpb::watch_request::RequestUnion;
@@ -41,8 +41,8 @@ impl Refresh {
         self.is_requested
     }
 
-    /// Whether a progress response is the proxy's. It may be older than the request of a waiting client, so that request
-    /// has to be sent again.
+    /// Whether a progress response belongs to the proxy's request. It may predate a waiting client's request, so that
+    /// request must be sent again.
     pub(super) fn takes_response(&mut self) -> bool {
         std::mem::take(&mut self.is_requested)
     }

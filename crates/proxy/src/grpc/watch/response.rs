@@ -19,12 +19,12 @@ const CREATED: u32 = 3;
 const CANCELED: u32 = 4;
 const FRAGMENT: u32 = 7;
 const EVENTS: u32 = 11;
-/// In an event.
+/// The field number of `Event.kv`.
 const KV: u32 = 2;
-/// In a key-value pair.
+/// The field number of `KeyValue.mod_revision`.
 const MOD_REVISION: u32 = 3;
 
-/// The number that etcd uses where a response is for no single watcher.
+/// The watch id that etcd uses for a response that is not for a particular watcher.
 pub(super) const NO_WATCHER: i64 = -1;
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -37,15 +37,15 @@ pub(super) struct Response {
     pub(super) fragment: bool,
     /// Revisions of the first and the last event.
     pub(super) events: Option<(i64, i64)>,
-    /// All fields but the number of the watcher.
+    /// All fields except the watch id.
     pub(super) rest: Bytes,
 }
 
 impl Response {
-    /// Reads a response, and takes the namespace off its keys.
+    /// Parses a response, and strips the namespace from its keys.
     ///
     /// # Errors
-    /// The bytes are no such answer.
+    /// The bytes are not a valid watch response.
     pub(super) fn parse(message: Bytes, namespace: &Namespace) -> Result<Self, Status> {
         let message = if namespace.is_enabled() {
             let mut decoded: WatchResponse = decode(&message)?;
@@ -107,7 +107,7 @@ impl Response {
         ResponseHeader::decode(self.header.clone()).unwrap_or_default()
     }
 
-    /// Whether it only says how far the watchers are.
+    /// Whether this is a progress notification.
     pub(super) fn is_progress(&self) -> bool {
         self.events.is_none() && !self.created && !self.canceled
     }
@@ -129,7 +129,7 @@ fn without(message: &Bytes, part: Range<usize>) -> Bytes {
     rest.freeze()
 }
 
-/// The field with the number of a watcher, to be put before the rest of a response.
+/// Encodes the watch id field, which is prepended to the rest of a response.
 pub(super) fn encode_watch_id(watch_id: i64, out: &mut Vec<u8>) {
     out.clear();
     if watch_id != 0 {
@@ -138,7 +138,7 @@ pub(super) fn encode_watch_id(watch_id: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// The bytes of a message or text inside a message.
+/// Reads a length-delimited field, such as a nested message or a string.
 fn take_length_delimited(from: &mut Bytes) -> Option<Bytes> {
     let length = usize::try_from(decode_varint(from).ok()?).ok()?;
     (length <= from.len()).then(|| from.split_to(length))
@@ -150,7 +150,7 @@ fn revision(event: Bytes) -> Option<i64> {
     Some(field(kv, MOD_REVISION, WireType::Varint, |from| decode_varint(from).ok())?? as i64)
 }
 
-/// What `read` makes of a field; None if the message does not have it.
+/// Decodes the field `wanted` with `read`. Returns None if the message does not contain it.
 fn field<T>(
     mut message: Bytes,
     wanted: u32,
@@ -222,7 +222,7 @@ mod tests {
         let message = watch_response(3, &[5, 8]).encode_to_vec();
         for length in 1..message.len() {
             let part = Bytes::copy_from_slice(&message[..length]);
-            // It must not panic. Some beginnings are answers themselves.
+            // Parsing must not panic. Some prefixes are valid responses themselves.
             let _ = Response::parse(part, &Namespace::default());
         }
         assert!(Response::parse(Bytes::from_static(b"\xff"), &Namespace::default()).is_err());

@@ -1,7 +1,7 @@
-//! A stream to a server with the shared watches of many groups.
+//! An upstream stream that carries the shared watches of many groups.
 //!
-//! It is always read at once: slow clients leave their groups. When it ends, all groups on it dissolve, and the watchers go on
-//! by themselves until they find together again.
+//! The stream is always read promptly, because slow clients are detached from their groups. When it ends, all its
+//! groups dissolve, and their watchers use dedicated watches until they can coalesce again.
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
@@ -33,7 +33,7 @@ pub(super) struct SharedStream {
 enum PendingRequest {
     Start(Rc<Group>),
     Stop(Rc<Group>),
-    /// How far the watches are.
+    /// A progress request for the stream's watches.
     Progress(Weak<PendingProgress>),
 }
 
@@ -45,7 +45,7 @@ impl SharedStream {
         shared_stream
     }
 
-    // The task may have ended. Then the group is about to dissolve, or needs nothing any more.
+    // Sending fails if the task has ended. The group is then about to dissolve, or needs nothing more.
 
     pub(super) fn start(&self, group: &Rc<Group>) {
         if self.pending.send(PendingRequest::Start(Rc::clone(group))).is_err() {
@@ -71,11 +71,11 @@ struct Watches {
     hub: Rc<Hub>,
     stream: BidiStream,
     refresh: Refresh,
-    /// By their numbers.
+    /// The groups, by the ids of their watches.
     groups: HashMap<i64, Rc<Group>>,
-    /// Numbers of requested watches, in the order of the responses.
+    /// The ids of the pending create requests, in response order.
     requested: VecDeque<i64>,
-    /// The last number. 0 would let the server choose.
+    /// The last watch id assigned. Ids start at 1, because 0 would let the server choose.
     last_watch_id: i64,
     calls: Vec<Weak<PendingProgress>>,
 }
@@ -127,7 +127,7 @@ async fn run(
 }
 
 impl Watches {
-    /// Ends the groups, and those that were about to come.
+    /// Dissolves the groups, including those whose start is still queued.
     async fn dissolve(self, mut pending: mpsc::UnboundedReceiver<PendingRequest>) {
         pending.close();
         while let Some(request) = pending.recv().await {
@@ -163,14 +163,15 @@ impl Watches {
         self.stream.send(&WatchRequest { request_union: Some(request) });
     }
 
-    /// Gives a response to those whom it concerns, and returns how many they are.
+    /// Delivers a response to the clients that it concerns, and returns their number.
     fn on_response(&mut self, response: &Response) -> usize {
         let number = match response.created {
             true => self.requested.pop_front().unwrap_or_default(),
             false => response.watch_id,
         };
         if response.canceled {
-            // It was refused, or the server has compacted what it needs. Its watchers hear why from their own watches.
+            // The watch was rejected, or its revision is compacted. The watchers learn the reason from their dedicated
+            // watches.
             if let Some(group) = self.groups.remove(&number) {
                 group.dissolve();
             }
@@ -191,7 +192,7 @@ impl Watches {
         clients
     }
 
-    /// Takes the progress of the whole stream, and returns how many clients get it.
+    /// Handles a progress response for the whole stream, and returns how many clients receive it.
     fn on_progress(&mut self, response: &Response) -> usize {
         let revision = response.revision();
         if self.refresh.takes_response() {

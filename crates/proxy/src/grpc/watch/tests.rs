@@ -1,4 +1,4 @@
-//! Groups and requests for progress, without servers.
+//! Tests of groups and progress requests, without servers.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -43,7 +43,7 @@ fn header(revision: i64) -> ResponseHeader {
     ResponseHeader { revision, ..Default::default() }
 }
 
-/// The numbers and revisions that a client was told.
+/// Returns the watch ids and revisions that were sent to a client.
 fn told(response: &mut ResponseReceiver) -> Vec<(i64, i64)> {
     let mut cutter = MessageDecoder::default();
     let mut told = Vec::new();
@@ -96,7 +96,7 @@ fn progress_waits_for_a_watcher_that_is_between_two_streams() {
     let call = PendingProgress::new(1, outlet, vec![Rc::clone(&late)], &moves);
     call.on_response(header(1000));
     assert_eq!(told(&mut response), []);
-    // It arrives.
+    // The watcher arrives on its dedicated stream.
     late.source.set(EventSource::Own(1));
     moves.set(1);
     assert!(call.is_stale(), "the streams are asked again");
@@ -107,7 +107,8 @@ fn a_member_that_leaves_its_group_continues_where_the_shared_watch_began() {
     let (outlet, _response) = outlet();
     let group = Group::new(GroupKey::default());
     group.enter();
-    // The server said this before it created the shared watch, and the events from 41 on are still to come.
+    // The server reported this progress before it created the shared watch. The events from revision 41 on are still to
+    // come.
     group.advance_to(50);
     group.started(40);
     let member = watcher(1, 41, EventSource::Own(1), &outlet);
