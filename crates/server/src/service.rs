@@ -10,7 +10,7 @@ pub(crate) enum Service {
     GrpcAndHttp,
     /// gRPC only.
     Grpc,
-    /// HTTP/1 only.
+    /// HTTP without gRPC.
     Http(PortKind),
 }
 

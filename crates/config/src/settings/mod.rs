@@ -74,7 +74,7 @@ impl Settings {
     /// Builds and validates the settings. `logging` is the result of [`logging`].
     ///
     /// # Errors
-    /// [`SettingsError`] for settings that etcd rejects, or that take effect only in a later version.
+    /// [`SettingsError`] for settings that etcd rejects.
     pub fn new(values: &Values, logging: Logging) -> Result<Self, SettingsError> {
         let token = token::parse(values.text("auth-token"));
         let settings = build::settings(values, logging, token.clone().unwrap_or_default());
