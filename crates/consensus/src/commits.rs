@@ -29,7 +29,7 @@ pub(crate) struct Commits {
     last: u64,
     /// Index of the last membership change that had to wait.
     last_conf_change: u64,
-    /// In index order. The first one is a membership change above `saved`.
+    /// Consecutive entries that end at `last`. The first one is a membership change.
     waiting: VecDeque<Entry>,
     /// Ticks since the last append.
     idle_ticks: u32,
@@ -38,6 +38,7 @@ pub(crate) struct Commits {
 impl Commits {
     /// `saved` is the commit index in the log on disk. The store has the entries up to `applied`.
     pub(crate) fn new(saved: u64, applied: u64) -> Self {
+        debug_assert!(applied <= saved, "entry {applied} is applied, but only {saved} committed");
         Self { saved, returned: saved, last: applied, ..Self::default() }
     }
 
@@ -64,6 +65,10 @@ impl Commits {
 
     /// Moves the entries that no longer have to wait to `out`.
     pub(crate) fn release(&mut self, out: &mut Vec<Entry>) {
+        debug_assert!(
+            self.waiting.back().is_none_or(|entry| entry.index == self.last),
+            "no entry overtakes a waiting membership change"
+        );
         while self.waiting.front().is_some_and(|entry| self.covers(entry)) {
             out.extend(self.waiting.pop_front());
         }

@@ -42,6 +42,7 @@ pub(crate) struct Log {
     first: u64,
     prev_term: u64,
     entries: VecDeque<Entry>,
+    /// The total payload size of `entries`.
     bytes: usize,
     /// Entries moved out of memory. If there are any, the last one has index `first - 1`.
     pub(crate) spilled: SpilledEntries,
@@ -92,6 +93,7 @@ impl Log {
 
     /// Replaces the whole log with a snapshot at `index` and `term`.
     pub(crate) fn restart_after(&mut self, index: u64, term: u64) {
+        debug_assert!(index + 1 >= self.first, "snapshot {index} is older than the log");
         self.first = index + 1;
         self.prev_term = term;
         self.entries.clear();
@@ -212,7 +214,9 @@ impl Log {
 
     fn remove_first(&mut self) -> Entry {
         let entry = self.entries.pop_front().expect("an applied entry is in the log");
+        debug_assert_eq!(entry.index, self.first, "the log has no gaps");
         self.bytes -= bytes(&entry);
+        debug_assert!(!self.entries.is_empty() || self.bytes == 0, "an empty log has no bytes");
         self.prev_term = entry.term;
         self.first = entry.index + 1;
         entry

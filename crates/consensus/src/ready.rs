@@ -104,6 +104,10 @@ impl Node {
             }
             let mut light = self.raw.advance_append(ready);
             if let Some(commit) = light.commit_index() {
+                debug_assert!(
+                    commit >= self.hard_state.commit,
+                    "the commit index went back to {commit}"
+                );
                 self.hard_state.commit = commit;
             }
             messages.extend(light.take_messages());
@@ -202,6 +206,7 @@ impl Node {
         self.appends += 1;
         let number = self.appends;
         let hard_state = self.hard_state;
+        debug_assert!(hard_state.commit <= self.last_index(), "{hard_state:?} is beyond the log");
         self.commits.append_returned(hard_state.commit);
         self.unsynced.push_back(UnsyncedAppend {
             number,

@@ -63,6 +63,7 @@ pub fn mark_to_open_at(
 #[derive(Debug)]
 pub struct Writer<D: Disk> {
     wal: Wal<D>,
+    /// The last hard state in the WAL. Its term and commit index never go back.
     saved: HardState,
     /// Checkpoints that the WAL still covers: the index, and the bytes appended to the WAL at that time.
     checkpoints: Vec<(u64, u64)>,
@@ -159,6 +160,11 @@ impl<D: Disk> Writer<D> {
     /// [`Error::Wal`] as for [`Self::write`].
     pub fn checkpointed(&mut self, mark: &SnapshotMark, kept: u64) -> Result<(), Error> {
         debug_assert!(mark.index <= self.saved.commit, "the file is never ahead of the log");
+        debug_assert!(
+            self.checkpoints.last().is_none_or(|(index, _)| *index <= mark.index),
+            "the checkpoint went back to {}",
+            mark.index
+        );
         let is_new = self.checkpoints.last().is_none_or(|(index, _)| *index != mark.index);
         if is_new {
             self.wal.save_snapshot(mark)?;

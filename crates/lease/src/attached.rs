@@ -48,6 +48,7 @@ pub(crate) struct AttachedKeys {
     // Clients choose the keys, so the hasher is randomly seeded. The table is never iterated, so the seed is not
     // observable.
     hasher: RandomState,
+    /// Each slot is either in `by_key` or in `free`.
     slots: Vec<Slot>,
     free: Vec<u32>,
     /// Bytes of all attached keys.
@@ -76,6 +77,7 @@ impl AttachedKeys {
 
     /// Attaches a key to `lease`, whose keys are `chain`. The key must not be attached yet.
     pub(crate) fn insert(&mut self, chain: &mut Chain, key: Bytes, lease: i64) {
+        debug_assert_eq!(self.lease_of(&key), None, "a key has at most one lease");
         let hash = self.hasher.hash_one(key.as_ref());
         self.key_bytes += key.len();
         let number = self.allocate(Slot { key, lease, previous: NONE, next: chain.first });
@@ -103,6 +105,11 @@ impl AttachedKeys {
             self.slots[next as usize].previous = previous;
         }
         chain.len -= 1;
+        debug_assert_eq!(
+            chain.len == 0,
+            chain.first == NONE,
+            "only an empty chain has no first slot"
+        );
         self.release(number);
     }
 
@@ -115,6 +122,7 @@ impl AttachedKeys {
             keys.push(self.release(number));
             number = next;
         }
+        debug_assert_eq!(keys.len(), chain.len(), "a revocation finds all keys of its lease");
         keys.sort_unstable();
         keys
     }
@@ -171,6 +179,11 @@ impl AttachedKeys {
         }
         self.key_bytes -= key.len();
         self.free.push(number);
+        debug_assert_eq!(self.by_key.len() + self.free.len(), self.slots.len(), "a slot was lost");
+        debug_assert!(
+            !self.by_key.is_empty() || self.key_bytes == 0,
+            "an empty table has no bytes"
+        );
         self.shrink_if_empty();
         key
     }

@@ -154,14 +154,14 @@ pub struct Lessor {
     attached: AttachedKeys,
     /// Contains each lease exactly once while this lessor is primary. Otherwise empty.
     expiring: DueQueue,
-    /// Empty unless primary and checkpoints are on.
+    /// Empty unless primary and checkpoints are on. Contains no lease whose last checkpoint is not applied yet.
     checkpoints: DueQueue,
     primary: bool,
     /// See [`Self::set_expiry_delay`].
     expiry_delay: u64,
     /// See [`Self::set_expiry_limit`].
     expiry_limit: u64,
-    /// The time up to which [`Self::expired`] has offered leases.
+    /// The time up to which [`Self::expired`] has offered leases. It never goes back.
     expiry_cutoff: u64,
     /// The time of the last call of [`Self::record_running`].
     last_running_at: Option<u64>,
@@ -232,6 +232,7 @@ impl Lessor {
             self.set_expiry(id, after_seconds(now, ttl));
             self.schedule_checkpoint(id, now);
         }
+        self.debug_assert_queues();
         Ok(Granted { ttl, row })
     }
 
@@ -243,6 +244,7 @@ impl Lessor {
         let lease = self.leases.remove(&id).ok_or(Error::LeaseNotFound)?;
         self.expiring.remove(lease.due_at, id);
         self.checkpoints.remove(lease.checkpoint_at, id);
+        self.debug_assert_queues();
         Ok(Revoked { keys: self.attached.remove_all(lease.keys), row: Row::delete(id) })
     }
 
@@ -321,6 +323,7 @@ impl Lessor {
         let clear_checkpoint = lease.remaining_ttl > 0 || lease.checkpointing;
         // Renew immediately, even if the response must wait, so that the lease cannot expire during that wait.
         self.set_expiry(id, after_seconds(now, ttl));
+        self.debug_assert_queues();
         Ok(Renewed { ttl, clear_checkpoint })
     }
 
@@ -344,6 +347,7 @@ impl Lessor {
             self.set_expiry(id, expiry);
             self.schedule_checkpoint(id, now);
         }
+        self.debug_assert_queues();
     }
 
     /// Called when this member loses leadership. A demoted lessor expires no leases.
@@ -398,6 +402,7 @@ impl Lessor {
             })
         });
         for (id, expiry) in extended.collect::<Vec<_>>() {
+            debug_assert!(expiry >= self.leases[&id].expiry, "a pause would shorten lease {id:x}");
             self.set_expiry(id, expiry);
         }
     }
@@ -424,6 +429,7 @@ impl Lessor {
             let late = if keys < KEYS_PER_PASS { 0 } else { DEFERRAL_MAX };
             let Some(id) = self.expiring.pop_due(expiry_cutoff.saturating_sub(late)) else { break };
             let lease = self.leases.get_mut(&id).expect("a queued lease exists");
+            debug_assert!(lease.expiry <= expiry_cutoff, "lease {id:x} would end early");
             keys += lease.keys.len();
             lease.due_at = retry_at;
             self.expiring.insert(retry_at, id);
@@ -549,7 +555,15 @@ impl Lessor {
         self.primary
     }
 
+    /// Checks the invariants of `expiring` and `checkpoints`.
+    fn debug_assert_queues(&self) {
+        let timed = if self.primary { self.leases.len() } else { 0 };
+        debug_assert_eq!(self.expiring.len(), timed, "a primary queues each lease exactly once");
+        debug_assert!(self.checkpoints.len() <= timed, "a lease has at most one checkpoint due");
+    }
+
     fn set_expiry(&mut self, id: i64, expiry: u64) {
+        debug_assert!(self.primary, "only the leader expires leases");
         let lease = self.leases.get_mut(&id).expect("the caller looked it up");
         self.expiring.remove(lease.due_at, id);
         lease.expiry = expiry;
@@ -558,8 +572,10 @@ impl Lessor {
     }
 
     fn schedule_checkpoint(&mut self, id: i64, now: u64) {
+        debug_assert!(self.primary, "only the leader proposes checkpoints");
         let Some(interval) = self.options.checkpoints else { return };
         let lease = self.leases.get_mut(&id).expect("the caller looked it up");
+        debug_assert!(!lease.checkpointing, "lease {id:x} has a checkpoint in flight");
         self.checkpoints.remove(lease.checkpoint_at, id);
         lease.checkpoint_at = FOREVER;
         if after_seconds(0, lease.ttl_at_promotion()) > nanos(interval) {

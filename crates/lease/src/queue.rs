@@ -12,7 +12,12 @@ pub(crate) struct DueQueue {
 
 impl DueQueue {
     pub(crate) fn insert(&mut self, at: u64, id: i64) {
-        self.entries.insert((at, id));
+        let is_new = self.entries.insert((at, id));
+        debug_assert!(is_new, "lease {id:x} is queued twice");
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
     }
 
     pub(crate) fn remove(&mut self, at: u64, id: i64) {

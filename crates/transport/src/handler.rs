@@ -94,7 +94,8 @@ impl BodyPermit<'_> {
 
 impl Drop for BodyPermit<'_> {
     fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+        let total = self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+        debug_assert!(total >= self.bytes, "a permit returns only what it took");
     }
 }
 

@@ -185,6 +185,7 @@ impl Stream {
             match self.queue.poll_recv(cx) {
                 Poll::Ready(Some(SizedMessage { message, bytes })) => {
                     let waiting = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+                    debug_assert!(waiting >= bytes, "a message is counted before it is queued");
                     if chunk.is_empty() {
                         // Reserve up front, because growing the buffer would copy the entries again. The margin covers
                         // length prefixes.

@@ -43,8 +43,9 @@ pub struct Wal<D: Disk = RealDisk> {
     options: Options,
     metadata: Bytes,
     segments: VecDeque<Segment<D::File>>,
+    /// Bytes of the last segment that are written.
     end: u64,
-    /// Bytes of the last segment that are durable.
+    /// Bytes of the last segment that are durable. Invariant: `synced <= end`.
     synced: u64,
     /// The preallocated length of the last segment. When it is reached, the next segment starts.
     space: u64,
@@ -57,6 +58,7 @@ pub struct Wal<D: Disk = RealDisk> {
     durable_commit: u64,
     /// Indexes of the marks that are durable.
     marks: Vec<u64>,
+    /// Index of the last entry or snapshot mark. It goes back only when uncommitted entries are replaced.
     last_index: u64,
     appended_bytes: u64,
     times: IoTimes,
@@ -463,6 +465,10 @@ impl<D: Disk> Wal<D> {
         }
         let ReservedSegment { file: next, space } = self.next.take().expect("just reserved");
         assert!(self.is_synced(), "a segment is durable before the next one begins");
+        debug_assert_eq!(
+            self.durable_commit, self.state.commit,
+            "the new segment repeats a durable state"
+        );
         let tail = self.segments.back().expect("a log has a segment");
         let name = SegmentName { seq: tail.name.seq + 1, index: self.last_index + 1 };
         let from = self.dir.join(NEXT_NAME);

@@ -114,6 +114,11 @@ impl Recipients {
         let mut read = 0;
         for recipient in &self.recipients {
             let watcher = watchers.get_mut(recipient.watcher).expect("a concerned watcher exists");
+            debug_assert!(
+                watcher.reported < revision,
+                "revision {revision} follows a response for {}",
+                watcher.reported
+            );
             let prev_kv = watcher.options.prev_kv;
             if prev_kv {
                 let lacking = recipient

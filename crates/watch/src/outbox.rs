@@ -117,6 +117,7 @@ pub(super) struct Outbox {
 #[derive(Debug, Default)]
 struct State {
     queue: VecDeque<Item>,
+    /// The total cost of the items in `queue`.
     bytes: usize,
     /// The part of `bytes` that is above the limit.
     reserved: usize,
@@ -124,6 +125,7 @@ struct State {
     has_overflowed: bool,
     /// Number of responses queued since the reader last dequeued one.
     new_responses: usize,
+    /// The number of events in `queue`.
     events: usize,
     events_taken: u64,
     closed: bool,
@@ -361,6 +363,12 @@ impl Outbox {
             }
         }
         state.bytes -= taken;
+        debug_assert!(
+            !state.queue.is_empty() || state.bytes == 0 && state.events == 0,
+            "an empty outbox counts {} bytes and {} events",
+            state.bytes,
+            state.events
+        );
         state.new_responses = 0;
         self.update_reserve(state);
         if state.queue.is_empty() && state.queue.capacity() > QUEUE_CAPACITY_MAX {

@@ -13,6 +13,7 @@ const RESPONSES_MAX: usize = 128;
 #[derive(Debug, Default)]
 pub(super) struct Reserve {
     size: AtomicUsize,
+    /// The sum of all outboxes' shares. Each outbox returns its share when it is dropped.
     used: AtomicUsize,
 }
 
@@ -30,7 +31,15 @@ impl Reserve {
     /// Sets one outbox's share of the reserve to `bytes`.
     pub(super) fn resize(&self, part: &mut usize, bytes: usize) {
         if *part != bytes {
-            self.used.fetch_add(bytes.wrapping_sub(std::mem::replace(part, bytes)), Relaxed);
+            let before = std::mem::replace(part, bytes);
+            let used = self.used.fetch_add(bytes.wrapping_sub(before), Relaxed);
+            debug_assert!(used >= before, "a share of {before} bytes exceeds the total of {used}");
         }
+    }
+}
+
+impl Drop for Reserve {
+    fn drop(&mut self) {
+        debug_assert_eq!(*self.used.get_mut(), 0, "an outbox has kept its share");
     }
 }

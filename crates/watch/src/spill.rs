@@ -75,6 +75,7 @@ struct Entries {
     all: BTreeMap<u64, Arc<Entry>>,
     by_addresses: FxHashMap<u64, u64>,
     last_number: u64,
+    /// The total memory size of `all`.
     bytes: usize,
 }
 
@@ -173,6 +174,7 @@ impl Entries {
     fn remove(&mut self, number: u64) {
         let Some(entry) = self.all.remove(&number) else { return };
         self.bytes -= entry.memory();
+        debug_assert!(!self.all.is_empty() || self.bytes == 0, "an empty buffer has no bytes");
         self.by_addresses.remove(&entry.addresses);
     }
 }

@@ -31,7 +31,8 @@ pub(super) struct Watcher {
     pub(super) recipient_position: usize,
     /// Whether to skip the next periodic progress response, because an event has just told the client the revision.
     pub(super) skips_progress: bool,
-    /// The client can tell from the queued responses that it has all events up to this revision.
+    /// The client can tell from the queued responses that it has all events up to this revision. It never goes back,
+    /// and never exceeds the last revision that the hub was notified of.
     pub(super) reported: i64,
 }
 
@@ -79,7 +80,7 @@ pub(super) enum State {
 /// The position of an unsynced watcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Cursor {
-    /// The first revision not yet offered to the watcher.
+    /// The first revision not yet offered to the watcher. It never goes back, and is at most the hub's revision.
     pub(super) next: i64,
     /// Position in the catch-up queue. The watcher moves to the back after each round that delivers events to it.
     pub(super) ticket: u64,
@@ -94,7 +95,8 @@ impl State {
     }
 }
 
-/// Unsynced watchers that can be served now, sorted by place in the queue and by revision.
+/// Unsynced watchers that can be served now, sorted by place in the queue and by revision. Each watcher in state
+/// [`State::Ready`] appears once in both orders, with its cursor.
 #[derive(Debug, Default)]
 pub(super) struct ReadyQueue {
     by_ticket: BTreeMap<(u64, Id), i64>,
@@ -110,13 +112,16 @@ impl ReadyQueue {
     }
 
     pub(super) fn insert(&mut self, id: Id, cursor: Cursor) {
-        self.by_ticket.insert((cursor.ticket, id), cursor.next);
-        self.by_next.insert((cursor.next, id));
+        let replaced = self.by_ticket.insert((cursor.ticket, id), cursor.next);
+        let is_new = self.by_next.insert((cursor.next, id));
+        debug_assert!(replaced.is_none() && is_new, "a watcher is queued twice at {cursor:?}");
     }
 
     pub(super) fn remove(&mut self, id: Id, cursor: Cursor) {
-        self.by_ticket.remove(&(cursor.ticket, id));
+        let next = self.by_ticket.remove(&(cursor.ticket, id));
+        debug_assert_eq!(next, Some(cursor.next), "a ready watcher is queued at its cursor");
         self.by_next.remove(&(cursor.next, id));
+        debug_assert_eq!(self.by_ticket.len(), self.by_next.len(), "both orders have each watcher");
     }
 
     /// The watcher that has waited longest, and its next revision.

@@ -87,8 +87,10 @@ pub(crate) fn acknowledgement(message: &eraftpb::Message) -> Option<Acknowledgem
 ///
 /// After an [`Error`] the caller must drop the node, because the state on the disk is unknown.
 pub struct Node {
+    /// Invariant: `applied <= committed <= last_index` and `applied <= persisted <= last_index`.
     pub(crate) raw: RawNode<Log>,
     pub(crate) config: Config,
+    /// The hard state that raft-rs last returned. Its term and commit index never go back, and never exceed raft's.
     pub(crate) hard_state: HardState,
     /// Term and vote of the last append that was returned.
     pub(crate) appended_term_vote: (u64, u64),
@@ -120,7 +122,7 @@ pub struct Node {
     vote_sync_ticks: usize,
     /// The entries retained for each follower that is receiving a snapshot.
     pub(crate) snapshot_holds: BTreeMap<u64, SnapshotHold>,
-    /// See [`Self::set_stored`].
+    /// See [`Self::set_stored`]. It never goes back, and is at most the applied index.
     stored: Option<u64>,
     /// The last index replicated to all members, as reported by the leader.
     replicated: u64,
@@ -636,6 +638,7 @@ impl Node {
 
     /// Called after every step that may have changed the term or the role.
     pub(crate) fn after_step(&mut self) {
+        self.debug_assert_index_order();
         self.forget_removed_leader();
         let raft = &mut self.raw.raft;
         if let Some(seed) = self.config.seed {
@@ -652,6 +655,36 @@ impl Node {
             raft.mut_store().clear_snapshots();
             self.snapshot_holds.clear();
         }
+    }
+
+    /// Checks the invariants of `raw` and `hard_state`.
+    fn debug_assert_index_order(&self) {
+        let log = &self.raw.raft.raft_log;
+        debug_assert!(
+            log.applied() <= log.committed,
+            "an uncommitted entry is applied: {}",
+            log.to_string()
+        );
+        debug_assert!(
+            log.applied() <= log.persisted,
+            "an unsynced entry is applied: {}",
+            log.to_string()
+        );
+        debug_assert!(
+            log.committed <= log.last_index(),
+            "the log lacks a committed entry: {}",
+            log.to_string()
+        );
+        debug_assert!(
+            log.persisted <= log.last_index(),
+            "the log lacks a synced entry: {}",
+            log.to_string()
+        );
+        debug_assert!(
+            self.hard_state.commit <= log.committed,
+            "the commit index went back: {self:?}"
+        );
+        debug_assert!(self.hard_state.term <= self.term(), "the term went back: {self:?}");
     }
 
     fn view(&self) -> NodeView {

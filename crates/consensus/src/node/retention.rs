@@ -43,6 +43,7 @@ impl Node {
     /// Reports that a snapshot can be made at `index`, but at no later one. A leader keeps the entries after it, because
     /// a follower needs them after that snapshot. Without this call, a snapshot can be made at the applied index.
     pub fn set_stored(&mut self, index: u64) {
+        debug_assert!(self.stored <= Some(index), "the stored index went back to {index}");
         self.stored = Some(index);
     }
 
@@ -61,6 +62,7 @@ impl Node {
     /// Reports that the store has applied everything up to `index`. Entries that no follower needs are removed from
     /// memory, see [`crate::Config::catch_up_entries`].
     pub fn applied(&mut self, index: u64) {
+        debug_assert!(self.stored <= Some(index), "the store is ahead of applied entry {index}");
         self.raw.advance_apply_to(index);
         self.advance_holds(index);
         let keep = if self.is_alone() { 0 } else { self.config.catch_up_entries };

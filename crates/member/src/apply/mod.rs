@@ -61,6 +61,7 @@ pub(crate) struct Apply {
     unaudited_deletions: Vec<Deletion>,
     /// Whether this member's quota was used up when the last batch was applied.
     quota_exceeded: bool,
+    /// The last applied entry. It is at most the commit index, and is published when its batch ends.
     applied: Applied,
     /// Bytes of the entries in the current batch.
     batch_bytes: usize,
@@ -188,6 +189,11 @@ impl Apply {
     ) -> Result<T, Fatal> {
         assert_eq!(entry.index, self.applied.index + 1, "each entry is applied once, in order");
         assert!(entry.term >= self.applied.term, "entry {} has an older term", entry.index);
+        debug_assert!(
+            entry.index <= self.member.raft.status.commit.load(Ordering::Acquire),
+            "entry {} is applied before its commit is published",
+            entry.index
+        );
         self.applied = Applied { index: entry.index, term: entry.term };
         self.member.raft.status.visible.store(entry.index, Ordering::Release);
         self.batch_bytes += entry.data.len();

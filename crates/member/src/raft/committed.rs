@@ -48,6 +48,14 @@ impl<D: Disk> RaftThread<D> {
             }
             self.sync_apply_progress();
         }
+        debug_assert!(
+            self.committed.first().is_none_or(|first| first.index > self.applied),
+            "an entry was applied before it was submitted"
+        );
+        debug_assert!(
+            self.committed.last().is_none_or(|last| last.index == self.last_committed),
+            "an entry overtook a membership change"
+        );
         Ok(self.committed.len() < waited)
     }
 
@@ -99,6 +107,7 @@ impl<D: Disk> RaftThread<D> {
             self.applied,
             self.last_committed
         );
+        debug_assert!(stored >= self.stored, "the file went back from {} to {stored}", self.stored);
         if applied > self.applied {
             self.waits.on_applied();
         }

@@ -14,6 +14,7 @@ use crate::peers::links::message_budget::WAITING_MAX;
 pub(super) struct HeldProposals {
     /// Oldest first.
     messages: Vec<(Instant, Message)>,
+    /// The total encoded size of `messages`.
     bytes: usize,
 }
 
@@ -35,6 +36,7 @@ impl HeldProposals {
         while !self.messages.is_empty() {
             let (since, message) = self.messages.remove(0);
             self.bytes -= message.encoded_len();
+            debug_assert!(!self.is_empty() || self.bytes == 0, "an empty queue has no bytes");
             if now.duration_since(since) < timeout {
                 return Some(message);
             }

@@ -269,7 +269,8 @@ impl<D: Disk> SharedLog<D> {
         // This comes before `waiting_bytes` is lowered. Otherwise there would seem to be more space for a moment.
         self.limit_batches(&mut locked);
         drop(locked);
-        self.waiting_bytes.fetch_sub(written, Ordering::Relaxed);
+        let waiting = self.waiting_bytes.fetch_sub(written, Ordering::Relaxed);
+        debug_assert!(waiting >= written, "an append is counted before it is queued");
         if let Some(number) = number {
             self.member.raft.inbox.push(Event::Persisted(number));
         }

@@ -88,9 +88,12 @@ pub struct RaftThread<D: Disk> {
     changes: Vec<ConfChange>,
     /// Proposals that add data, with their ids. They are queued until a batch has enough memory for them.
     waiting: Vec<(u64, Bytes)>,
-    /// Committed entries not yet submitted to apply. The first is a membership change.
+    /// Committed entries not yet submitted to apply. The first is a membership change, and the last is at
+    /// `last_committed`.
     committed: Vec<Entry>,
     /// Index of the last committed entry that raft has returned.
+    ///
+    /// Invariant: `stored <= applied <= last_committed <= node.commit()`, and none of them goes back.
     last_committed: u64,
     /// The applied index last reported to raft. Apply may be ahead of it.
     applied: u64,
@@ -282,7 +285,11 @@ impl<D: Disk> RaftThread<D> {
                     self.respond(waiter, Ok(ApplyResponse::Done));
                 }
                 let awaited = &self.member.raft.status.removals_awaited;
-                awaited.fetch_sub(answered, Ordering::Relaxed);
+                let before = awaited.fetch_sub(answered, Ordering::Relaxed);
+                debug_assert!(
+                    before >= answered,
+                    "apply counts each waiter before it hands it over"
+                );
             }
             Event::Wake => {}
             Event::Stop => self.stopping = true,
@@ -413,6 +420,18 @@ impl<D: Disk> RaftThread<D> {
 
     fn update_status(&self) {
         let status = &self.member.raft.status;
+        debug_assert!(
+            self.last_committed <= self.node.commit(),
+            "raft returned an uncommitted entry"
+        );
+        debug_assert!(
+            status.term.load(Ordering::Relaxed) <= self.node.term(),
+            "the term went back"
+        );
+        debug_assert!(
+            status.commit.load(Ordering::Relaxed) <= self.node.commit(),
+            "the commit index went back"
+        );
         status.term.store(self.node.term(), Ordering::Release);
         status.commit.store(self.node.commit(), Ordering::Release);
         // A member that has just become the only one must first apply what its peers may have acknowledged.

@@ -51,6 +51,7 @@ struct State {
     chunks: Vec<Chunk>,
     /// The entries after the last chunk.
     queue: VecDeque<Entry>,
+    /// The total memory size of `queue`.
     queued_bytes: usize,
     /// Positions in `chunks`, to be read in this order.
     wanted: VecDeque<usize>,
@@ -222,6 +223,10 @@ fn write_next(
         state.chunks.push(chunk);
         state.queue.drain(..entries.len());
         state.queued_bytes -= bytes;
+        debug_assert!(
+            !state.queue.is_empty() || state.queued_bytes == 0,
+            "an empty queue has no bytes"
+        );
     }
     Ok(())
 }

@@ -312,6 +312,7 @@ fn changes_that_another_member_proposes_at_once_are_all_made() {
     for node_id in [10, 11] {
         let to = Some(raft_thread.member.member_id);
         let proposal = raftpb::Message { to, ..proposed_addition(9, node_id) };
+        assert!(raft_thread.member.peers.incoming.try_add(&proposal));
         raft_thread.on_event(Event::Message(Box::new(proposal))).expect("a working disk");
     }
     raft_thread.advance(now).expect("a working disk");

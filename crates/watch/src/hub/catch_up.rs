@@ -179,6 +179,7 @@ struct RoundWatcher {
 
 impl Inner {
     fn begin_round(&mut self, budget: &Budget) -> Option<ActiveRound> {
+        debug_assert!(self.new_records.is_none(), "only one round runs at a time");
         let (first, from) = self.ready.front()?;
         let revision_span = i64::try_from(budget.records).unwrap_or(i64::MAX);
         let until = from.saturating_add(revision_span.max(1));
@@ -199,6 +200,11 @@ impl Inner {
         for id in ids {
             let watcher = self.watchers.get_mut(id).expect("a ready watcher exists");
             let State::Ready(cursor) = watcher.state else { unreachable!("it stands in line") };
+            debug_assert!(
+                cursor.next <= self.current,
+                "{cursor:?} is ahead of revision {}",
+                self.current
+            );
             self.ready.remove(id, cursor);
             watcher.state = State::Reading(cursor);
             let stream_index = *index_of.entry(watcher.stream).or_insert_with(|| {
@@ -234,6 +240,10 @@ impl Inner {
         wakes: &mut WakeList,
     ) -> Result<(), RecordsError> {
         let new_records = self.new_records.take().expect("a round notes new records");
+        debug_assert!(
+            new_records.records.first().is_none_or(|(first, _)| first.main > round.current),
+            "the new records overlap those that the round has read"
+        );
         let mut behind = Vec::new();
         let mut caught_up = vec![None; round.watchers.len()];
         for (position, watcher) in round.watchers.iter_mut().enumerate() {
@@ -242,6 +252,11 @@ impl Inner {
                 continue;
             }
             let next = watcher.next_revision(round.until);
+            debug_assert!(
+                next <= round.current + 1,
+                "the round read past revision {}",
+                round.current
+            );
             let records = watcher.taken.iter().map(|position| &round.records[*position]);
             let due = records.take_while(|(revision, _)| revision.main < next);
             let keys = due.map(|(_, record)| event::record_key(&record.bytes));
@@ -475,6 +490,11 @@ impl RoundWatcher {
         let mut last = 0;
         for &position in &self.taken {
             let event = &mut events[position];
+            debug_assert!(
+                event.revision.main >= last.max(self.cursor.next),
+                "revision {} is out of order",
+                event.revision.main
+            );
             let reads_previous = self.wants.prev_kv && event.lacks_previous();
             if event.revision.main != last {
                 if *capacity == 0 || reads_previous && *prev_kv_budget == 0 {

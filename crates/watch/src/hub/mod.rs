@@ -74,9 +74,9 @@ struct Signal {
 pub(super) struct Inner {
     /// Number of calls to [`Hub::lock`]. If it is unchanged, no watcher has changed.
     lock_count: u64,
-    /// The last revision notified.
+    /// The last revision notified. It never goes back.
     pub(super) current: i64,
-    /// The last compacted revision.
+    /// The last compacted revision. It never goes back.
     pub(super) compacted: i64,
     pub(super) watchers: Slab<Watcher>,
     pub(super) streams: Slab<StreamState>,
@@ -101,7 +101,7 @@ pub(super) struct StreamState {
     pub(super) watchers: BTreeMap<i64, Id>,
     /// The next id to try when a client does not supply one.
     pub(super) next_watch_id: i64,
-    /// Watchers that wait for capacity in the outbox.
+    /// Watchers that wait for capacity in the outbox. These are exactly the ones in state [`State::Parked`].
     pub(super) parked: FxHashMap<Id, Cursor>,
     /// The unsynced watcher that delays the response to a progress request.
     progress_waits_for: Option<Id>,
@@ -380,12 +380,18 @@ impl Inner {
     /// Makes a watcher synced. From now on the hub finds it by its keys.
     pub(super) fn enter_synced(&mut self, id: Id) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be synced exists");
+        debug_assert!(
+            matches!(watcher.state, State::Reading(_) | State::Compacted),
+            "a watcher in state {:?} is still in a list",
+            watcher.state
+        );
         watcher.state = State::Synced;
         watcher.index_position = self.synced.insert(&watcher.span, id);
     }
 
     fn leave_synced(&mut self, id: Id) {
         let watcher = self.watchers.get(id).expect("a synced watcher exists");
+        debug_assert_eq!(watcher.state, State::Synced, "only synced watchers are in the index");
         let place = watcher.index_position;
         if let Some(moved) = self.synced.remove(&watcher.span, place) {
             self.watchers.get_mut(moved).expect("a synced watcher exists").index_position = place;
@@ -416,6 +422,7 @@ impl Inner {
         let Some(stream) = self.streams.get_mut(stream) else { return };
         for (id, cursor) in std::mem::take(&mut stream.parked) {
             let watcher = self.watchers.get_mut(id).expect("a parked watcher exists");
+            debug_assert_eq!(watcher.state, State::Parked(cursor), "a parked cursor does not move");
             watcher.state = State::Ready(cursor);
             self.ready.insert(id, cursor);
         }
@@ -483,6 +490,10 @@ impl Inner {
         for watcher in watchers {
             self.remove_watcher(watcher);
         }
+        debug_assert!(
+            self.streams.get(id).is_some_and(|stream| stream.parked.is_empty()),
+            "a removed watcher is still parked"
+        );
         self.revision_waiters.remove(&id);
         self.streams.remove(id);
     }

@@ -354,6 +354,12 @@ impl Watcher {
     }
 
     fn report_progress(&mut self, revision: i64, wakes: &mut WakeList) {
+        debug_assert_eq!(self.state, State::Synced, "progress must not overtake events");
+        debug_assert!(
+            self.reported <= revision,
+            "progress went back from {} to {revision}",
+            self.reported
+        );
         if self.outbox.try_push(Item::Progress { watch_id: self.watch_id, revision }, wakes) {
             self.reported = revision;
         }
@@ -375,7 +381,9 @@ impl Inner {
             stream.progress_waits_for = None;
             stream.outbox.push(Item::Progress { watch_id: NO_WATCH_ID, revision: *current }, wakes);
             for id in stream.watchers.values() {
-                watchers.get_mut(*id).expect("a stream's watcher exists").reported = *current;
+                let watcher = watchers.get_mut(*id).expect("a stream's watcher exists");
+                debug_assert!(watcher.reported <= *current, "progress went back to {current}");
+                watcher.reported = *current;
             }
         } else {
             // The newest watcher usually finishes last, so this search is seldom repeated.

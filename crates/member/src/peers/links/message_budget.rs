@@ -9,7 +9,8 @@ use prost::Message as _;
 /// Messages that exceed the byte budget are dropped too, unless the queue is empty.
 pub const WAITING_MAX: usize = 16 << 10;
 
-/// Counts the messages of other members that wait for the raft thread.
+/// Counts the messages of other members that wait for the raft thread. Each message is added before it is queued, so
+/// the counters never underflow.
 #[derive(Debug)]
 pub struct MessageBudget {
     messages: AtomicUsize,
@@ -38,7 +39,12 @@ impl MessageBudget {
 
     /// Called when the raft thread takes a message.
     pub fn remove(&self, message: &Message) {
-        self.messages.fetch_sub(1, Ordering::Relaxed);
-        self.bytes.fetch_sub(message.encoded_len(), Ordering::Relaxed);
+        let bytes = message.encoded_len();
+        let messages = self.messages.fetch_sub(1, Ordering::Relaxed);
+        let waiting = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        debug_assert!(
+            messages > 0 && waiting >= bytes,
+            "a message was queued without being counted"
+        );
     }
 }

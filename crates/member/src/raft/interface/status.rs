@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 /// The state of the raft thread that other threads can read.
 #[derive(Debug, Default)]
 pub struct RaftStatus {
+    /// The current term. It never goes back.
     pub term: AtomicU64,
     pub leader: AtomicU64,
     /// When the last leader was lost, in nanoseconds since the start.
@@ -13,6 +14,7 @@ pub struct RaftStatus {
     pub(crate) leader_elected_at: AtomicU64,
     /// The last election did not wait for the election timeout.
     pub(crate) after_failover: AtomicBool,
+    /// The commit index. The raft thread raises it before it passes the entries to apply.
     pub commit: AtomicU64,
     /// The term in which this member leads; 0 if it does not lead.
     pub(crate) leading_term: AtomicU64,

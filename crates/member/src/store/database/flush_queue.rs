@@ -77,9 +77,9 @@ struct State {
     open: FlushStep,
     /// Records that are in the file now, so that their memory can be freed.
     freed: Vec<FlushedRecords>,
-    /// The revision of the last compaction recorded in the database file.
+    /// The revision of the last compaction recorded in the database file. Once it is positive, it never goes back.
     stored_compaction: i64,
-    /// The revision of the last compaction whose sweep may have begun.
+    /// The revision of the last compaction whose sweep may have begun. It is at most the last applied compaction.
     swept_compaction: Option<i64>,
     stop: bool,
 }
@@ -182,7 +182,12 @@ impl FlushQueue {
 
     /// Called once the compaction at `revision` is recorded in the file.
     pub(crate) fn compaction_stored(&self, revision: i64) {
-        self.state.lock().stored_compaction = revision;
+        let mut state = self.state.lock();
+        debug_assert!(
+            state.stored_compaction <= revision.max(0),
+            "the compaction went back to {revision}"
+        );
+        state.stored_compaction = revision;
     }
 
     /// Called before each slice of a sweep, with the revision of the last `applied` compaction. Returns the highest
@@ -191,6 +196,7 @@ impl FlushQueue {
         let mut state = self.state.lock();
         let limit = if self.has_little_space() { state.stored_compaction } else { applied };
         let limit = state.swept_compaction.map_or(limit, |swept| swept.max(limit));
+        debug_assert!(limit <= applied, "a sweep to {limit} is ahead of compaction {applied}");
         *state.swept_compaction.insert(limit)
     }
 

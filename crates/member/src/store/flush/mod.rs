@@ -57,6 +57,7 @@ const FULL_DISK_SLICE: usize = removals::SLICE / 8;
 /// The flusher thread.
 pub struct Flusher {
     member: Arc<MemberState>,
+    /// The last entry in the database file. It never goes back, and is at most the applied index.
     applied: Applied,
     conf_state: Option<ConfState>,
     /// The WAL's byte count at the last checkpoint.
@@ -215,6 +216,11 @@ impl Flusher {
                 self.next_space_check = clock::now() + full_disk::SPACE_CHECK_INTERVAL;
             }
         }
+        debug_assert!(
+            self.applied.index <= self.member.raft.status.applied.load(Ordering::Acquire),
+            "the file has entry {}, which is not applied",
+            self.applied.index
+        );
         // After `deletion_space`, because the raft thread stops counting the deletions up to this index.
         self.member.raft.status.stored.store(self.applied.index, Ordering::Release);
         self.notify_compaction_waiters();
@@ -323,7 +329,9 @@ impl Flusher {
         self.conf_state = commit.conf_state.or(self.conf_state.take());
         self.member.store.measure_file();
         // A thread that sees the removals as done must also see the resulting size.
-        self.member.store.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
+        let removing =
+            self.member.store.flush.removing.fetch_sub(commit.removed.len(), Ordering::Release);
+        debug_assert!(removing >= commit.removed.len(), "a removal is counted before it is queued");
         notify_committed(committed);
         if let Some((revision, _)) = commit.records.last() {
             self.member.raft.inbox.push(Event::Flushed(*revision));
