@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use etched_apply::raft_request::{self, RequestKind};
 use etched_apply::response::Outcome;
 use etched_cluster::initial::InitialMember;
+use etched_cluster::member::MemberId;
 use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::interface::event::{Event, Waiter};
 use etched_member::state::config::{Config, Feature, Listen};
@@ -160,7 +161,7 @@ impl Member {
     }
 
     /// The leader and the term that this member knows.
-    fn sees(&self) -> (u64, u64) {
+    fn sees(&self) -> (Option<MemberId>, u64) {
         let term = self.state().raft.log_position().term;
         (self.state().leader(), term)
     }
@@ -359,7 +360,7 @@ fn when_a_leaders_disk_hangs_for_good_another_member_leads_and_writes_go_on() {
             let mut write = follower.put("key");
             let is_done = cluster.is_done(&mut write, AGAIN);
             let leader = follower.sees().0;
-            if is_done && leader != 0 && leader != old {
+            if is_done && leader.is_some() && leader != old {
                 resumed.get_or_insert(began.elapsed());
             }
         }

@@ -33,7 +33,7 @@ pub(super) async fn run_write<T>(
 ) -> Option<T> {
     let leader = member.leader();
     let must_wait =
-        leader == 0 || !member.lifecycle.is_published() || member.is_token_ahead(credentials);
+        leader.is_none() || !member.lifecycle.is_published() || member.is_token_ahead(credentials);
     let is_delayed = must_wait || has_just_resumed(member);
     if is_delayed {
         tokio::time::sleep(EOF_WAIT).await;

@@ -110,7 +110,7 @@ async fn check_published(member: &MemberState) -> Result<(), String> {
 /// health.
 async fn check_reads_and_writes(member: &MemberState) -> Result<(), String> {
     let phase = member.lifecycle.phase();
-    if phase.has(Impairment::Stalled) && member.leader() != 0 {
+    if phase.has(Impairment::Stalled) && member.leader().is_some() {
         return Err(phase.to_string());
     }
     member.wait_for_raft_thread().await.map_err(|error| error.status().1.to_owned())

@@ -132,7 +132,7 @@ async fn until_abandoned(member: &MemberState, answering: &PendingResponse) {
     answering.client_closed().await;
     loop {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
-        if member.leader() == 0 || !member.lifecycle.is_published() {
+        if member.leader().is_none() || !member.lifecycle.is_published() {
             return;
         }
     }

@@ -80,7 +80,7 @@ pub fn serve(
             let member = &call.api.member;
             // etcd accepts no clients before it is published, and the Go client abandons a watch after "no leader".
             let lacks_leader = wants_leader
-                && member.leader() == 0
+                && member.leader().is_none()
                 && (client != Client::Go || member.lifecycle.is_published());
             let dispatch =
                 if lacks_leader { dispatch_with_leader } else { dispatch_with_credentials };

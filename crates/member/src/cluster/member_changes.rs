@@ -83,7 +83,7 @@ pub(crate) async fn remove_with_context(
     context: Bytes,
 ) -> Result<Vec<Member>, Error> {
     check_remove(member, id)?;
-    if id == member.leader()
+    if member.leader().is_some_and(|leader| leader.get() == id)
         && let Some(next) = next_leader(member, id)
     {
         // A leader first hands over its leadership. Otherwise no client could write for an election timeout. If no

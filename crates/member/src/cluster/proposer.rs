@@ -37,7 +37,7 @@ impl<'m> Proposer<'m> {
     }
 
     pub(crate) fn has_leader(self) -> bool {
-        self.0.leader() != 0
+        self.0.leader().is_some()
     }
 
     pub(crate) fn is_leader(self) -> bool {

@@ -44,7 +44,7 @@ pub(super) fn submit(
 
 /// Returns the maximum batch size and the maximum number of concurrent rounds for the current leader.
 fn limits(raft: &RaftHandle, queue: &RenewalQueue) -> (usize, usize) {
-    match queue.unbatched_leader == Some(raft.leader()) {
+    match queue.unbatched_leader.is_some_and(|unbatched| raft.leader() == Some(unbatched)) {
         true => (1, UNBATCHED_ROUNDS_MAX),
         false => (BATCH_MAX, ROUNDS_MAX),
     }
@@ -119,7 +119,7 @@ async fn round(
     let response = forward::renew_at_leader(member, ids, deadline).await?;
     if response.supports_batches || ids.len() > 1 {
         member.leases.renewals.lock().unbatched_leader =
-            (!response.supports_batches).then(|| member.leader());
+            member.leader().filter(|_| !response.supports_batches);
     }
     Ok(response.renewed)
 }

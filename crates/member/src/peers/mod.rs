@@ -15,7 +15,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use etched_cluster::member::Member;
+use etched_cluster::member::{Member, MemberId};
 use etched_datadir::error::StartError;
 use etched_proto::raftpb::Message;
 use etched_storage::View;
@@ -262,7 +262,7 @@ pub fn connect(state: &MemberState, remotes: &[Member]) {
 /// Transfers the leadership to the member `to`, and waits until it leads. Returns false if that takes longer than
 /// `wait`.
 pub async fn transfer_leadership(member: &MemberState, to: u64, wait: Duration) -> bool {
-    let from = member.leader();
+    let from = member.leader().map_or(0, MemberId::get);
     let began = tokio::time::Instant::now();
     tracing::info!(
         "local-member-id" = %format!("{:x}", member.member_id),
@@ -271,7 +271,7 @@ pub async fn transfer_leadership(member: &MemberState, to: u64, wait: Duration) 
         "leadership transfer starting"
     );
     member.raft.inbox.push(Event::Transfer(to));
-    if !member.raft.wait_for_leader(began + wait, |leader| leader == to).await {
+    if !member.raft.wait_for_leader(began + wait, |leader| leader == MemberId::new(to)).await {
         return false;
     }
     tracing::info!(

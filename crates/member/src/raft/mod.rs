@@ -22,6 +22,7 @@ use etched_apply::error::Error;
 use etched_apply::fatal::Fatal;
 use etched_apply::raft_request::{self, RequestKind};
 use etched_apply::response::{ApplyResponse, Outcome};
+use etched_cluster::member::MemberId;
 use etched_consensus::{ConfChange, Entry, Node, Output, Role, SoftState};
 use etched_storage::Applied;
 use etched_wal::disk::Disk;
@@ -375,18 +376,19 @@ impl<D: Disk> RaftThread<D> {
     fn on_soft_state(&mut self, soft_state: SoftState) {
         let status = &self.member.raft.status;
         let before = self.member.leader();
-        if soft_state.leader == 0 && before != 0 {
+        let leader = MemberId::new(soft_state.leader);
+        if leader.is_none() && before.is_some() {
             status.leaderless_since.store(self.member.now().as_nanos() as u64, Ordering::Release);
         }
         status.leader.store(soft_state.leader, Ordering::Release);
-        if soft_state.leader != 0 && soft_state.leader != before {
+        if leader.is_some() && leader != before {
             self.reads.leader_changed(clock::now());
             self.waits.on_new_leader();
             self.store_stall = StoreStall::new(clock::now());
             status.leader_elected_at.store(self.member.now().as_nanos() as u64, Ordering::Release);
             self.member.metrics.leader_changes.inc();
         }
-        self.report_leader(before, soft_state.leader);
+        self.report_leader(before, leader);
         // A new leader begins to expire leases later, when it has applied the first entry of its term.
         let term = if soft_state.role == Role::Leader { self.node.term() } else { 0 };
         status.after_failover.store(self.node.was_failover(), Ordering::Release);
@@ -400,18 +402,19 @@ impl<D: Disk> RaftThread<D> {
         self.member.raft.leader_changed.notify_waiters();
     }
 
-    fn report_leader(&self, before: u64, now: u64) {
+    fn report_leader(&self, before: Option<MemberId>, now: Option<MemberId>) {
         let own = self.member.member_id;
         let term = self.node.term();
         match (before, now) {
-            _ if before == now => {}
-            (0, _) => {
+            (None, None) => {}
+            (Some(before), Some(now)) if before == now => {}
+            (None, Some(now)) => {
                 tracing::info!(target: "raft", "raft.node: {own:x} elected leader {now:x} at term {term}");
             }
-            (_, 0) => {
+            (Some(before), None) => {
                 tracing::info!(target: "raft", "raft.node: {own:x} lost leader {before:x} at term {term}");
             }
-            _ => tracing::info!(
+            (Some(before), Some(now)) => tracing::info!(
                 target: "raft",
                 "raft.node: {own:x} changed leader from {before:x} to {now:x} at term {term}"
             ),

@@ -93,7 +93,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     pub(super) fn propose(&mut self) -> Result<(), Fatal> {
-        if self.node.leader() != 0 && self.member.leader() == 0 {
+        if self.node.leader() != 0 && self.member.leader().is_none() {
             self.end_wait_for_leader();
         }
         self.propose_forwarded();

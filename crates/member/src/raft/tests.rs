@@ -423,7 +423,7 @@ fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
     let mut raft_thread = member();
     let mut now = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
-    while raft_thread.member.leader() != 0 {
+    while raft_thread.member.leader().is_some() {
         raft_thread.advance(now).expect("a working disk");
         now += raft_thread.member.config.heartbeat_interval;
     }

@@ -121,10 +121,10 @@ impl MemberState {
     pub async fn has_leader_soon(&self) -> bool {
         let lost = self.raft.status.leaderless_since.load(Acquire);
         if lost == 0 || !self.config.has(Gate::FastFailover) {
-            return self.leader() != 0;
+            return self.leader().is_some();
         }
         let deadline =
             self.lifecycle.started + Duration::from_nanos(lost) + self.config.election_timeout;
-        self.raft.wait_for_leader(deadline.into(), |leader| leader != 0).await
+        self.raft.wait_for_leader(deadline.into(), |leader| leader.is_some()).await
     }
 }

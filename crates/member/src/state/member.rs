@@ -18,6 +18,7 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::{self, RequestKind};
 use etched_apply::response::Outcome;
 use etched_authentication::{Auth, Credentials, HasCredentials};
+use etched_cluster::member::MemberId;
 use etched_cluster::state::Cluster;
 use etched_lease::Lessor;
 use etched_metrics::{CounterValues, GaugeValues, Metrics, TimedRequest};
@@ -121,13 +122,18 @@ impl MemberState {
         clock::JobTicker { first: self.lifecycle.started }
     }
 
-    /// Leader's id; 0 when there is none.
-    pub fn leader(&self) -> u64 {
+    /// The current leader, if this member knows one.
+    pub fn leader(&self) -> Option<MemberId> {
         self.raft.leader()
     }
 
     pub fn is_leader(&self) -> bool {
-        self.leader() == self.member_id
+        self.leader() == MemberId::new(self.member_id)
+    }
+
+    /// Whether this member knows a leader, and that leader is another member.
+    pub fn is_following(&self) -> bool {
+        self.leader().is_some_and(|leader| leader.get() != self.member_id)
     }
 
     /// The header of a response at `revision`.
@@ -350,19 +356,20 @@ impl MemberState {
             return Error::TimeoutLeaderFail;
         }
         let leader = self.leader();
-        if leader == 0 && started > elected && !self.had_leader_since(started) {
+        if leader.is_none() && started > elected && !self.had_leader_since(started) {
             return Error::DeadlineExceeded;
         }
         let connected =
             |id| id == self.member_id || self.peers.active_since(id).is_some_and(|at| at < started);
         let cluster = self.cluster.read();
-        let is_connected = if leader == 0 || leader == self.member_id {
-            let voters = cluster.members.values().filter(|member| !member.is_learner);
-            let voters: Vec<u64> = voters.map(|member| member.id).collect();
-            let count = voters.iter().filter(|id| connected(**id)).count();
-            count > voters.len() / 2
-        } else {
-            connected(leader)
+        let is_connected = match leader {
+            Some(leader) if leader.get() != self.member_id => connected(leader.get()),
+            _ => {
+                let voters = cluster.members.values().filter(|member| !member.is_learner);
+                let voters: Vec<u64> = voters.map(|member| member.id).collect();
+                let count = voters.iter().filter(|id| connected(**id)).count();
+                count > voters.len() / 2
+            }
         };
         match is_connected {
             // An election can take longer than two of its timeouts.
@@ -434,7 +441,7 @@ impl MemberState {
         };
         loop {
             let applied = self.raft.alarm_raised.notified();
-            if self.has_nospace_alarm() || !is_raising() || self.leader() == 0 {
+            if self.has_nospace_alarm() || !is_raising() || self.leader().is_none() {
                 return;
             }
             if with_deadline(Some(deadline), applied).await.is_err() {
@@ -485,7 +492,7 @@ impl MemberState {
     /// request raises the alarm anyway.
     pub(crate) fn raise_alarm_for(&self, member_id: u64, alarm: AlarmType) {
         let alarm = alarm as i32;
-        if self.leader() == 0 || self.cluster.read().alarms.contains(&(member_id, alarm)) {
+        if self.leader().is_none() || self.cluster.read().alarms.contains(&(member_id, alarm)) {
             return;
         }
         if alarm == AlarmType::Nospace as i32 {
@@ -509,7 +516,7 @@ impl MemberState {
         let (db_size, db_in_use) = self.store.recent_sizes();
         let watch = self.hub.counters();
         let values = GaugeValues {
-            has_leader: f64::from(self.leader() != 0),
+            has_leader: f64::from(self.leader().is_some()),
             is_leader: f64::from(self.is_leader()),
             is_learner: f64::from(self.raft.is_learner()),
             committed: load(&self.raft.status.commit),

@@ -414,7 +414,7 @@ impl RunningMember {
         let deadline = Instant::now() + LOCKS_TIMEOUT;
         while !self.locking.is_closed()
             && member.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
-            && ![0, member.member_id].contains(&member.leader())
+            && member.is_following()
             && Instant::now() < deadline
         {
             std::thread::sleep(member.config.heartbeat_interval / 10);
@@ -445,7 +445,7 @@ impl RunningMember {
         let Some(to) = etched_member::peers::longest_connected(member) else { return };
         let deadline = Instant::now() + member.config.request_timeout();
         member.raft.send(Event::Resign(to));
-        while [0, member.member_id].contains(&member.leader()) {
+        while !member.is_following() {
             // When all members stop together, no peer is left to take over.
             if Instant::now() >= deadline
                 || etched_member::peers::longest_connected(member).is_none()
@@ -686,7 +686,7 @@ async fn accept_clients(
         lifecycle.wait_for(Phase::accepts_clients).await;
         if lifecycle.is_published() {
             // After a snapshot, raft has not heard from the leader yet. Calls that need one would fail permanently.
-            let has_leader = member.raft.until_leader_is_not(0);
+            let has_leader = member.raft.until_leader_is_not(None);
             let _ = tokio::time::timeout(member.config.request_timeout(), has_leader).await;
         }
         spawn_accept(&local, clients, senders, &stopped);

@@ -9,6 +9,7 @@ use etched_apply::raft_request::RequestKind;
 use etched_apply::response::ApplyResponse;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
+use etched_cluster::member::MemberId;
 use etched_member::cluster::downgrade;
 use etched_member::cluster::leader::rights;
 use etched_member::peers;
@@ -69,7 +70,7 @@ impl Maintenance for MaintenanceService {
         let status = self.member.raft.log_position();
         let cluster = self.member.cluster().clone();
         let mut errors = Vec::new();
-        if self.member.leader() == 0 {
+        if self.member.leader().is_none() {
             errors.push(Error::NoLeader.status().1.to_owned());
         }
         for (member_id, kind) in &cluster.alarms {
@@ -80,7 +81,7 @@ impl Maintenance for MaintenanceService {
             header: Some(self.member.header(self.member.reader.current_revision())),
             version: etched_cluster::version::ETCD_VERSION.to_owned(),
             db_size: db_size as i64,
-            leader: self.member.leader(),
+            leader: self.member.leader().map_or(0, MemberId::get),
             raft_index: status.commit,
             raft_term: status.term,
             raft_applied_index: status.applied,

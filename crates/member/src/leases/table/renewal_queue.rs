@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use etched_apply::error::Error;
+use etched_cluster::member::MemberId;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
@@ -32,7 +33,7 @@ pub(crate) struct RenewalQueue {
     /// Tasks that make rounds.
     pub(crate) tasks: usize,
     /// A leader that renews only one lease in each request, as etcd does.
-    pub(crate) unbatched_leader: Option<u64>,
+    pub(crate) unbatched_leader: Option<MemberId>,
 }
 
 impl RenewalQueue {

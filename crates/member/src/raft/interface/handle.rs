@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use etched_apply::fatal::Fatal;
+use etched_cluster::member::MemberId;
 use etched_system::Budgets;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -66,9 +67,9 @@ impl RaftHandle {
         }
     }
 
-    /// The leader's id; 0 when there is none.
-    pub(crate) fn leader(&self) -> u64 {
-        self.status.leader.load(Ordering::Acquire)
+    /// The current leader, if this member knows one.
+    pub(crate) fn leader(&self) -> Option<MemberId> {
+        MemberId::new(self.status.leader.load(Ordering::Acquire))
     }
 
     /// Stops this member with an error.
@@ -76,11 +77,11 @@ impl RaftHandle {
         self.inbox.push(Event::Failed(Box::new(error)));
     }
 
-    /// Waits until the leader's id satisfies `fits`; 0 means no leader. Returns false if the deadline passes first.
+    /// Waits until the leader, or its absence, satisfies `fits`. Returns false if the deadline passes first.
     pub(crate) async fn wait_for_leader(
         &self,
         deadline: Instant,
-        fits: impl Fn(u64) -> bool,
+        fits: impl Fn(Option<MemberId>) -> bool,
     ) -> bool {
         loop {
             let changed = self.leader_changed.notified();
@@ -93,8 +94,8 @@ impl RaftHandle {
         }
     }
 
-    /// Waits until the leader is another member than `former`, or none.
-    pub async fn until_leader_is_not(&self, former: u64) {
+    /// Waits until the leader differs from `former`. With `None`, this waits until there is a leader.
+    pub async fn until_leader_is_not(&self, former: Option<MemberId>) {
         loop {
             let changed = self.leader_changed.notified();
             if self.leader() != former {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 pub struct RaftStatus {
     /// The current term. It never goes back.
     pub term: AtomicU64,
+    /// The leader's ID, or 0 if there is none. Read it through `RaftHandle::leader`.
     pub leader: AtomicU64,
     /// When the last leader was lost, in nanoseconds since the start.
     pub(crate) leaderless_since: AtomicU64,

@@ -74,5 +74,6 @@ async fn disarm_own_alarm(member: &MemberState, survey: &Survey) -> bool {
     let request = AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm };
     let outcome = member.propose_as_server(RequestKind::Alarm, &request.encode_to_vec());
     let _ = tokio::time::timeout(member.config.election_timeout, outcome).await;
-    member.leader() != 0 && !survey.views().any(|view| view.alarms.contains(&(member_id, alarm)))
+    member.leader().is_some()
+        && !survey.views().any(|view| view.alarms.contains(&(member_id, alarm)))
 }

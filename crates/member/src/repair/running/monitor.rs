@@ -108,7 +108,7 @@ async fn watch_histories(member: &MemberState) {
         if member.repair.history.lock().origin != Some(EMPTY_ORIGIN) {
             others.clear();
         }
-        if member.leader() == 0 || !member.lifecycle.is_published() {
+        if member.leader().is_none() || !member.lifecycle.is_published() {
             others.extend(remote_peer_urls(member));
         }
         if others.is_empty() {

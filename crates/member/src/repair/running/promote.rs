@@ -94,7 +94,7 @@ pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>
         state.repair.promotes_itself.store(true, Ordering::Relaxed);
         let mut voters = state.members();
         voters.retain(|member| !member.is_learner);
-        voters.sort_by_key(|member| member.id != state.leader());
+        voters.sort_by_key(|member| state.leader().is_none_or(|leader| leader.get() != member.id));
         let mut refusals = Vec::new();
         for voter in &voters {
             let client = state.client_for(voter.id);

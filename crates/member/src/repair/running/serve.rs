@@ -96,7 +96,7 @@ async fn status(state: &MemberState, request: StatusRequest) -> Status {
         repair.mark_waiting(member.id, reason.name());
     }
     let read = tokio::time::timeout(config.election_timeout, state.wait_for_linearizable_read());
-    let is_confirmed = request.confirm && state.leader() != 0 && read.await == Ok(Ok(()));
+    let is_confirmed = request.confirm && state.leader().is_some() && read.await == Ok(Ok(()));
     let members = state.members();
     let history = state.history();
     let alarms = state.cluster().alarms.iter().copied().collect();
@@ -106,7 +106,7 @@ async fn status(state: &MemberState, request: StatusRequest) -> Status {
         member_id: state.member_id,
         members,
         is_leader: state.is_leader(),
-        has_leader: state.leader() != 0 && state.lifecycle.is_published(),
+        has_leader: state.leader().is_some() && state.lifecycle.is_published(),
         is_confirmed,
         sends_store: config.has(Gate::SelfRepair),
         admits: config.has(Gate::AutoJoin),
