@@ -12,8 +12,12 @@ use aws_lc_rs::signature::{
     RSA_PSS_SHA384, RSA_PSS_SHA512, RsaEncoding, RsaKeyPair, VerificationAlgorithm,
 };
 
-/// A signing method and its name in the token header.
-pub(super) struct Method(&'static str, Algorithm);
+/// A signing method.
+pub(super) struct Method {
+    /// The method's name in the token header.
+    name: &'static str,
+    algorithm: Algorithm,
+}
 
 enum Algorithm {
     Hmac(hmac::Algorithm),
@@ -23,37 +27,41 @@ enum Algorithm {
 }
 
 pub(super) static METHODS: [Method; 13] = [
-    Method("HS256", Algorithm::Hmac(HMAC_SHA256)),
-    Method("HS384", Algorithm::Hmac(HMAC_SHA384)),
-    Method("HS512", Algorithm::Hmac(HMAC_SHA512)),
-    Method("RS256", Algorithm::Rsa(&RSA_PKCS1_SHA256, &RSA_PKCS1_2048_8192_SHA256)),
-    Method("RS384", Algorithm::Rsa(&RSA_PKCS1_SHA384, &RSA_PKCS1_2048_8192_SHA384)),
-    Method("RS512", Algorithm::Rsa(&RSA_PKCS1_SHA512, &RSA_PKCS1_2048_8192_SHA512)),
-    Method("PS256", Algorithm::Rsa(&RSA_PSS_SHA256, &RSA_PSS_2048_8192_SHA256)),
-    Method("PS384", Algorithm::Rsa(&RSA_PSS_SHA384, &RSA_PSS_2048_8192_SHA384)),
-    Method("PS512", Algorithm::Rsa(&RSA_PSS_SHA512, &RSA_PSS_2048_8192_SHA512)),
-    Method("ES256", Algorithm::Ecdsa(&ECDSA_P256_SHA256_FIXED_SIGNING)),
-    Method("ES384", Algorithm::Ecdsa(&ECDSA_P384_SHA384_FIXED_SIGNING)),
-    Method("ES512", Algorithm::Ecdsa(&ECDSA_P521_SHA512_FIXED_SIGNING)),
-    Method("EdDSA", Algorithm::Ed25519),
+    Method::new("HS256", Algorithm::Hmac(HMAC_SHA256)),
+    Method::new("HS384", Algorithm::Hmac(HMAC_SHA384)),
+    Method::new("HS512", Algorithm::Hmac(HMAC_SHA512)),
+    Method::new("RS256", Algorithm::Rsa(&RSA_PKCS1_SHA256, &RSA_PKCS1_2048_8192_SHA256)),
+    Method::new("RS384", Algorithm::Rsa(&RSA_PKCS1_SHA384, &RSA_PKCS1_2048_8192_SHA384)),
+    Method::new("RS512", Algorithm::Rsa(&RSA_PKCS1_SHA512, &RSA_PKCS1_2048_8192_SHA512)),
+    Method::new("PS256", Algorithm::Rsa(&RSA_PSS_SHA256, &RSA_PSS_2048_8192_SHA256)),
+    Method::new("PS384", Algorithm::Rsa(&RSA_PSS_SHA384, &RSA_PSS_2048_8192_SHA384)),
+    Method::new("PS512", Algorithm::Rsa(&RSA_PSS_SHA512, &RSA_PSS_2048_8192_SHA512)),
+    Method::new("ES256", Algorithm::Ecdsa(&ECDSA_P256_SHA256_FIXED_SIGNING)),
+    Method::new("ES384", Algorithm::Ecdsa(&ECDSA_P384_SHA384_FIXED_SIGNING)),
+    Method::new("ES512", Algorithm::Ecdsa(&ECDSA_P521_SHA512_FIXED_SIGNING)),
+    Method::new("EdDSA", Algorithm::Ed25519),
 ];
 
 impl Method {
+    const fn new(name: &'static str, algorithm: Algorithm) -> Self {
+        Self { name, algorithm }
+    }
+
     pub(super) fn from_name(name: &str) -> Option<&'static Self> {
-        METHODS.iter().find(|method| method.0 == name)
+        METHODS.iter().find(|method| method.name == name)
     }
 
     pub(super) fn name(&self) -> &'static str {
-        self.0
+        self.name
     }
 
     /// Reads a key pair from the contents of a file: PKCS #8, PKCS #1 or SEC 1.
     fn key_pair(&self, file: &[u8]) -> Result<KeyPair, String> {
-        let der = match self.1 {
+        let der = match self.algorithm {
             Algorithm::Hmac(_) => file.to_vec(),
             _ => etched_tls::key_from_pem(file).ok_or("the private key file is no PEM file")?,
         };
-        let pair = match self.1 {
+        let pair = match self.algorithm {
             Algorithm::Hmac(algorithm) => {
                 Ok(KeyPair::Hmac(Box::new(hmac::Key::new(algorithm, &der))))
             }
@@ -72,7 +80,7 @@ impl Method {
 
     /// Reads a public key. None if it is not a key for this method.
     fn public_key(&self, der: &[u8]) -> Option<ParsedPublicKey> {
-        let algorithm: &'static dyn VerificationAlgorithm = match self.1 {
+        let algorithm: &'static dyn VerificationAlgorithm = match self.algorithm {
             Algorithm::Hmac(_) => return None,
             Algorithm::Rsa(_, algorithm) => algorithm,
             Algorithm::Ecdsa(algorithm) => &**algorithm,
@@ -107,8 +115,8 @@ impl Key {
         public: Option<&[u8]>,
     ) -> Result<Self, String> {
         let private = private.filter(|bytes| !bytes.is_empty());
-        let public =
-            public.filter(|bytes| !bytes.is_empty() && !matches!(method.1, Algorithm::Hmac(_)));
+        let public = public
+            .filter(|bytes| !bytes.is_empty() && !matches!(method.algorithm, Algorithm::Hmac(_)));
         if private.or(public).is_none() {
             return Err("auth: missing key data".to_owned());
         }

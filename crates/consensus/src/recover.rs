@@ -70,6 +70,8 @@ pub fn force_new_cluster(
 
 #[cfg(test)]
 mod tests {
+    use etched_wal::EntryId;
+
     use super::*;
 
     fn changes(id: u64, members: &[u64]) -> Vec<(ConfChangeKind, u64)> {
@@ -93,7 +95,7 @@ mod tests {
         let kept = |is_sole_voter: bool, joins: u64| {
             let mut start = InitialState {
                 hard_state: HardState { term: 1, vote: 1, commit: 3 },
-                mark: (0, 0),
+                mark: EntryId::default(),
                 entries: (1..=6).map(|index| Entry { index, ..Entry::default() }).collect(),
                 conf_state: Default::default(),
                 applied: 1,

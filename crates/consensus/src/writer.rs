@@ -65,8 +65,16 @@ pub struct Writer<D: Disk> {
     wal: Wal<D>,
     /// The last hard state in the WAL. Its term and commit index never go back.
     saved: HardState,
-    /// Checkpoints that the WAL still covers: the index, and the bytes appended to the WAL at that time.
-    checkpoints: Vec<(u64, u64)>,
+    /// Checkpoints that the WAL still covers, in ascending order.
+    checkpoints: Vec<Checkpoint>,
+}
+
+/// A durable checkpoint of the store.
+#[derive(Debug)]
+struct Checkpoint {
+    index: u64,
+    /// The bytes that had been appended to the WAL at that time.
+    wal_bytes: u64,
 }
 
 /// The maximum bytes of log that are retained for slow followers, however few entries that is.
@@ -161,21 +169,22 @@ impl<D: Disk> Writer<D> {
     pub fn checkpointed(&mut self, mark: &SnapshotMark, kept: u64) -> Result<(), Error> {
         debug_assert!(mark.index <= self.saved.commit, "the file is never ahead of the log");
         debug_assert!(
-            self.checkpoints.last().is_none_or(|(index, _)| *index <= mark.index),
+            self.checkpoints.last().is_none_or(|last| last.index <= mark.index),
             "the checkpoint went back to {}",
             mark.index
         );
-        let is_new = self.checkpoints.last().is_none_or(|(index, _)| *index != mark.index);
+        let is_new = self.checkpoints.last().is_none_or(|last| last.index != mark.index);
         if is_new {
             self.wal.save_snapshot(mark)?;
-            self.checkpoints.push((mark.index, self.wal.appended_bytes()));
+            self.checkpoints
+                .push(Checkpoint { index: mark.index, wal_bytes: self.wal.appended_bytes() });
         }
         let bytes = self.wal.appended_bytes();
         let enough = RETAINED_BYTES_MAX.min(self.wal.free_bytes() / RETAINED_SPACE_DIVISOR);
-        let is_far = |(_, before): &&(u64, u64)| kept == 0 || bytes - before >= enough;
-        let far = self.checkpoints.iter().rev().find(is_far).map_or(0, |(index, _)| *index);
+        let is_far = |old: &&Checkpoint| kept == 0 || bytes - old.wal_bytes >= enough;
+        let far = self.checkpoints.iter().rev().find(is_far).map_or(0, |old| old.index);
         let needed = far.max(mark.index.saturating_sub(kept));
-        self.checkpoints.retain(|(index, _)| *index >= needed);
+        self.checkpoints.retain(|checkpoint| checkpoint.index >= needed);
         self.wal.release_to(needed)?;
         Ok(())
     }
@@ -185,8 +194,8 @@ impl<D: Disk> Writer<D> {
     /// # Errors
     /// [`Error::Wal`].
     pub fn release_retained(&mut self) -> Result<(), Error> {
-        if let Some(&(index, _)) = self.checkpoints.last() {
-            self.wal.release_to(index)?;
+        if let Some(last) = self.checkpoints.last() {
+            self.wal.release_to(last.index)?;
         }
         Ok(())
     }

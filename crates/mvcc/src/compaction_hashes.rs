@@ -15,24 +15,32 @@ pub struct KvHash {
     pub revision: i64,
 }
 
-/// The hashes of the latest compactions, oldest first, each with whether any key existed at that revision.
+/// The hash of a compaction.
+#[derive(Debug)]
+struct CompactionHash {
+    hash: KvHash,
+    /// Whether any key existed at the hashed revision.
+    has_live_keys: bool,
+}
+
+/// The hashes of the latest compactions, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct CompactionHashes(Vec<(KvHash, bool)>);
+pub(crate) struct CompactionHashes(Vec<CompactionHash>);
 
 impl CompactionHashes {
     /// The hash of the compaction at `revision`.
     pub(crate) fn get(&self, revision: i64) -> Option<KvHash> {
-        self.0.iter().map(|(kept, _)| *kept).find(|kept| kept.revision == revision)
+        self.0.iter().map(|kept| kept.hash).find(|kept| kept.revision == revision)
     }
 
     /// The hashes of compactions that left a key, see [`Reader::compaction_hashes`](crate::Reader::compaction_hashes).
     pub(crate) fn comparable(&self) -> Vec<KvHash> {
-        self.0.iter().filter(|(_, comparable)| *comparable).map(|(kept, _)| *kept).collect()
+        self.0.iter().filter(|kept| kept.has_live_keys).map(|kept| kept.hash).collect()
     }
 
-    pub(crate) fn insert(&mut self, hash: KvHash, comparable: bool) {
-        self.0.push((hash, comparable));
-        self.0.sort_by_key(|(kept, _)| kept.revision);
+    pub(crate) fn insert(&mut self, hash: KvHash, has_live_keys: bool) {
+        self.0.push(CompactionHash { hash, has_live_keys });
+        self.0.sort_by_key(|kept| kept.hash.revision);
         let surplus = self.0.len().saturating_sub(HASHES_MAX);
         self.0.drain(..surplus);
     }

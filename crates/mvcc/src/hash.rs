@@ -21,6 +21,16 @@ use crate::shared::Core;
 /// Number of records between two calls of `should_continue`.
 const CANCEL_CHECK_RECORDS: usize = 1024;
 
+/// The hash of the store at its current revision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CurrentHash {
+    /// The hash and its revisions.
+    pub hash: KvHash,
+    /// Whether any key exists. If none does, etcd's hash depends on the progress of its last compaction, so healthy
+    /// members can have different hashes.
+    pub has_live_keys: bool,
+}
+
 /// Computes the hash of a compaction, see [`Store::compact`](crate::Store::compact).
 ///
 /// The compacted records are not pruned until the job has run or is dropped.
@@ -147,7 +157,7 @@ impl Core {
     pub(crate) fn hash_now(
         &self,
         should_continue: &dyn Fn() -> bool,
-    ) -> Result<Option<(KvHash, bool)>, Error> {
+    ) -> Result<Option<CurrentHash>, Error> {
         let (tree, current, compact_revision, _pin) = {
             let shared = self.shared.read();
             (
@@ -160,7 +170,7 @@ impl Core {
         let kept = RetainedRevisions::new(&tree, current, compact_revision, Keep::Live);
         drop(tree);
         let hash = self.hash(current, compact_revision, &kept, should_continue)?;
-        Ok(hash.map(|hash| (hash, kept.live)))
+        Ok(hash.map(|hash| CurrentHash { hash, has_live_keys: kept.live }))
     }
 
     /// Computes the hash by reading every record, which also detects corrupt records.

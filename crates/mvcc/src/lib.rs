@@ -41,13 +41,13 @@ mod txn;
 mod write;
 
 pub use error::Error;
-pub use hash::{HashJob, KvHash};
+pub use hash::{CurrentHash, HashJob, KvHash};
 pub use index::SavedIndex;
 pub use index_encoder::IndexEncoder;
 pub use large::{LargeRange, RangeResult, Window};
 pub use leases::Leases;
 pub use memory::FlushedRecords;
-pub use reader::Reader;
+pub use reader::{RangeMeasurement, Reader};
 pub use record::{RawRecord, Record, Records, RecordsError, Revision, VisitPart};
 pub use record_sizes::RecordSize;
 pub use store::{Attachment, Changes, CompactState, IndexLoader, ResponseMode, Store, Sweep};

@@ -10,7 +10,7 @@ use etched_proto::raw::{RawRangeResponse, RawTxnResponse};
 use rustc_hash::FxHashSet;
 
 use crate::error::Error;
-use crate::hash::KvHash;
+use crate::hash::{CurrentHash, KvHash};
 use crate::index::{KeyRange, Tree};
 use crate::index_encoder::IndexEncoder;
 use crate::kv::Kv;
@@ -22,6 +22,15 @@ use crate::record_sizes::{self, RecordSize};
 use crate::shared::Core;
 use crate::stream::RangeStream;
 use crate::txn;
+
+/// The size of a range, as computed from the index. Both fields are 0 for a response without keys.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RangeMeasurement {
+    /// The number of keys in the range, regardless of the limit.
+    pub count: usize,
+    /// The bytes that the response contains or has to read.
+    pub bytes: usize,
+}
 
 /// See [`Reader::safe_compact_revision`].
 const RECREATED_MAX: i64 = 100;
@@ -133,17 +142,16 @@ impl Reader {
         Ok((response, current))
     }
 
-    /// The number of keys in a range, and the bytes that its response has or reads. Both are 0 for a response without keys.
-    /// Reads no record.
+    /// Measures a range without reading any record.
     ///
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::UnknownSortTarget`].
-    pub fn measure(&self, request: &RangeRequest) -> Result<(usize, usize), Error> {
+    pub fn measure(&self, request: &RangeRequest) -> Result<RangeMeasurement, Error> {
         let (tree, revision, ..) = self.pin_revision(request)?;
         let size = range::measure(&tree, request, revision);
         let count =
             if size.keys == 0 { 0 } else { size.with_total_count(&tree, request, revision).count };
-        Ok((count, size.bytes))
+        Ok(RangeMeasurement { count, bytes: size.bytes })
     }
 
     /// Serves a range in chunks of about `max_request_bytes`. Their sizes are those of etcd: the first chunk has 10
@@ -225,7 +233,6 @@ impl Reader {
     }
 
     /// Computes the hash at the current revision. Never returns a stored hash, unlike HashKV at revision 0 after a
-    /// compaction. Also returns whether a key exists. If none does, etcd's hash depends on the progress of its last
     /// compaction. Returns None if `should_continue` returns false; it is called from time to time.
     ///
     /// # Errors
@@ -233,7 +240,7 @@ impl Reader {
     pub fn hash_now(
         &self,
         should_continue: &dyn Fn() -> bool,
-    ) -> Result<Option<(KvHash, bool)>, Error> {
+    ) -> Result<Option<CurrentHash>, Error> {
         self.core.hash_now(should_continue)
     }
 

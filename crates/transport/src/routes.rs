@@ -26,7 +26,10 @@ pub(crate) struct Routes {
 }
 
 /// Removes a route when its stream ends.
-pub(crate) struct RouteGuard<'r>(&'r Routes, u64);
+pub(crate) struct RouteGuard<'r> {
+    routes: &'r Routes,
+    number: u64,
+}
 
 impl Routes {
     pub(crate) fn insert(
@@ -37,7 +40,7 @@ impl Routes {
     ) -> RouteGuard<'_> {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         self.open.lock().insert(member_id, Arc::new(Route { number, url, address }));
-        RouteGuard(self, number)
+        RouteGuard { routes: self, number }
     }
 
     pub(crate) fn get(&self, member_id: u64) -> Option<Arc<Route>> {
@@ -47,6 +50,6 @@ impl Routes {
 
 impl Drop for RouteGuard<'_> {
     fn drop(&mut self) {
-        self.0.open.lock().retain(|_, route| route.number != self.1);
+        self.routes.open.lock().retain(|_, route| route.number != self.number);
     }
 }

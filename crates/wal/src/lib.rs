@@ -44,5 +44,5 @@ pub use open::{
 pub use options::{Options, SEGMENT_BYTES};
 pub use segment::exists;
 pub use stream::stream;
-pub use types::{Contents, Entry, EntryKind, HardState, IoTimes, Repair, SnapshotMark};
+pub use types::{Contents, Entry, EntryId, EntryKind, HardState, IoTimes, Repair, SnapshotMark};
 pub use wal::Wal;

@@ -18,7 +18,7 @@ use crate::disk::{self, Disk, DiskFile, OpenMode, open_to_read};
 use crate::options::Options;
 use crate::segment::{self, Record, Segment, SegmentName, SegmentReader, Step};
 use crate::tail::{self, Tail};
-use crate::{Contents, Damage, Entry, EntryKind, Error, HardState, Repair, SnapshotMark};
+use crate::{Contents, Damage, Entry, EntryId, EntryKind, Error, HardState, Repair, SnapshotMark};
 
 /// Maximum number of attempts to list the segments. A segment may be removed right after it is listed.
 const LISTINGS_MAX: u32 = 8;
@@ -72,7 +72,7 @@ pub(crate) fn open<D: Disk>(
     // An entry without its data must not look like one with empty data: a follower would accept it.
     let contents = &mut opened.contents;
     if let Some(last) = contents.entries.drain(..opened.stripped).next_back() {
-        contents.prev_entry = (last.index, last.term);
+        contents.prev_entry = EntryId { index: last.index, term: last.term };
     }
     debug_assert!(
         contents.entries.windows(2).all(|pair| pair[0].index + 1 == pair[1].index),
@@ -382,7 +382,8 @@ struct Replay<'a> {
 
 impl<'a> Replay<'a> {
     fn new(at: &'a SnapshotMark, torn_end: TornTailPolicy, known: (u64, usize)) -> Self {
-        let contents = Contents { prev_entry: (at.index, at.term), ..Contents::default() };
+        let prev_entry = EntryId { index: at.index, term: at.term };
+        let contents = Contents { prev_entry, ..Contents::default() };
         let stripped = 0;
         let known_bytes = 0;
         let matched = false;

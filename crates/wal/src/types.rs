@@ -89,6 +89,15 @@ pub struct SnapshotMark {
     pub conf_state: Option<raftpb::ConfState>,
 }
 
+/// The index and term of an entry, which together identify it in every member's log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct EntryId {
+    /// The position in the log. The default, 0, is the position before the first entry.
+    pub index: u64,
+    /// The term of the leader that appended the entry.
+    pub term: u64,
+}
+
 /// What [`Wal::open`](crate::Wal::open) read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Contents {
@@ -99,9 +108,9 @@ pub struct Contents {
     /// Entries without holes and without those that were replaced. Those above `hard_state.commit` may still be
     /// replaced.
     pub entries: Vec<Entry>,
-    /// Index and term of the entry before `entries`. This is the snapshot's last entry, or the last entry that was left
+    /// The entry before `entries`. This is the snapshot's last entry, or the last entry that was left
     /// out, see [`Options::applied_index`](crate::Options::applied_index).
-    pub prev_entry: (u64, u64),
+    pub prev_entry: EntryId,
     /// All snapshot records that were read, in the order they were written.
     pub snapshots: Vec<SnapshotMark>,
     /// Set if the last segment ended in a torn write.

@@ -135,6 +135,14 @@ struct State {
     requester: Option<Waker>,
 }
 
+/// The event counters of an outbox.
+pub(super) struct EventCounts {
+    /// Events in the queue.
+    pub(super) pending: usize,
+    /// Events dequeued so far.
+    pub(super) taken: u64,
+}
+
 /// The result of draining the queue.
 pub(super) struct Drained {
     /// False if the stream is closed and fully drained.
@@ -248,10 +256,9 @@ impl Outbox {
         wakes.0.extend(state.requester.take().map(|waker| (self.limits.group, waker)));
     }
 
-    /// Returns the number of queued events and the number dequeued so far.
-    pub(super) fn event_counts(&self) -> (usize, u64) {
+    pub(super) fn event_counts(&self) -> EventCounts {
         let state = self.state.lock();
-        (state.events, state.events_taken)
+        EventCounts { pending: state.events, taken: state.events_taken }
     }
 
     /// Dequeues at least one item, and up to `max_bytes`, and converts the items to responses. If the queue is empty,

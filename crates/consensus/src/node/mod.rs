@@ -83,6 +83,13 @@ pub(crate) fn acknowledgement(message: &eraftpb::Message) -> Option<Acknowledgem
     is_one.then_some(Acknowledgement { to, term, index })
 }
 
+/// A member, and a term in which it was the leader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Leadership {
+    leader: u64,
+    term: u64,
+}
+
 /// A member's raft state machine.
 ///
 /// After an [`Error`] the caller must drop the node, because the state on the disk is unknown.
@@ -102,8 +109,8 @@ pub struct Node {
     pub(crate) commits: Commits,
     /// Set if this member was the leader when it was removed.
     pub(crate) own_removal: Option<RemovedLeader>,
-    /// The last leader that was removed while this member followed it, and its term.
-    pub(crate) removed_leader: Option<(u64, u64)>,
+    /// The last leader that was removed while this member followed it.
+    pub(crate) removed_leader: Option<Leadership>,
     /// The last acknowledgement that was sent, or waits for the disk.
     pub(crate) acknowledged: Option<Acknowledgement>,
     /// Messages that wait until the append of this number is on disk.
@@ -148,8 +155,8 @@ impl Node {
         let mut hard_state = start.hard_state;
         hard_state.commit = hard_state.commit.max(start.applied);
         let mut log = Log::new(
-            start.mark.0,
-            start.mark.1,
+            start.mark.index,
+            start.mark.term,
             hard_state_to_raft(&hard_state),
             conf_state_to_raft(&start.conf_state),
         );
@@ -268,7 +275,9 @@ impl Node {
             Type::MsgHeartbeat if is_marked => self.enable_binding(message.term),
             Type::MsgHeartbeatResp => self.record_peer_preference(from, is_marked),
             Type::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
-            Type::MsgTimeoutNow => self.preference.predecessor = (from, message.term),
+            Type::MsgTimeoutNow => {
+                self.preference.predecessor = Leadership { leader: from, term: message.term }
+            }
             // The last vote would make this member the leader at once.
             Type::MsgVoteResp | Type::MsgPreVoteResp if !self.may_campaign() => return Ok(()),
             Type::MsgPreVoteResp => self.accept_stale_rejection(&mut message),
@@ -443,7 +452,7 @@ impl Node {
         if self.is_leader() && !self.raw.raft.promotable() {
             self.step_down_after_removal();
         } else if change.kind == ConfChangeKind::RemoveNode && change.node_id == self.leader() {
-            self.removed_leader = Some((self.leader(), self.term()));
+            self.removed_leader = Some(Leadership { leader: self.leader(), term: self.term() });
         }
         self.after_step();
         Ok(self.conf_state())

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Node, PeerProgress};
+use super::{Leadership, Node, PeerProgress};
 
 /// Election timeouts before another attempt, after a transfer has failed.
 const RETRY_ELECTION_TIMEOUTS: usize = 10;
@@ -28,7 +28,7 @@ pub(crate) struct Preference {
     /// The commit index at the last tick.
     commit: u64,
     /// The member that has transferred the leadership to this one, and the term of that transfer.
-    pub(super) predecessor: (u64, u64),
+    pub(super) predecessor: Leadership,
 }
 
 impl Node {
@@ -87,9 +87,9 @@ impl Node {
         (state.ticks_as_leader, state.backoff_ticks) =
             (state.ticks_as_leader + 1, state.backoff_ticks.saturating_sub(1));
         let commit = std::mem::replace(&mut state.commit, commit);
-        let (predecessor, transfer_term) = state.predecessor;
-        let is_recent =
-            transfer_term + 1 == term && state.ticks_as_leader < COOLDOWN_ELECTION_TIMEOUTS * ticks;
+        let predecessor = state.predecessor;
+        let is_recent = predecessor.term + 1 == term
+            && state.ticks_as_leader < COOLDOWN_ELECTION_TIMEOUTS * ticks;
         if state.ticks_as_leader < ticks
             || state.backoff_ticks > 0
             || self.is_transferring_leadership()
@@ -99,7 +99,7 @@ impl Node {
         let fits = |peer: &PeerProgress| {
             answered.contains(&peer.id)
                 && peer.matched >= commit
-                && !(is_recent && peer.id == predecessor)
+                && !(is_recent && peer.id == predecessor.leader)
         };
         if let Some(peer) = self.successors().into_iter().find(fits) {
             tracing::info!(

@@ -16,7 +16,7 @@
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::Node;
+use super::{Leadership, Node};
 
 /// The state of a removed leader.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl Node {
 
     /// Ignores a removed leader, even if it still sends messages.
     pub(crate) fn forget_removed_leader(&mut self) {
-        if self.removed_leader == Some((self.leader(), self.term())) {
+        if self.removed_leader == Some(Leadership { leader: self.leader(), term: self.term() }) {
             self.raw.raft.leader_id = raft::INVALID_ID;
         }
     }

@@ -1,7 +1,7 @@
 //! The input and output types of [`Node`].
 
 use etched_proto::raftpb;
-use etched_wal::{Entry, HardState, SnapshotMark};
+use etched_wal::{Entry, EntryId, HardState, SnapshotMark};
 
 use super::FlowLimits;
 #[cfg(doc)]
@@ -51,8 +51,8 @@ impl Config {
 pub struct InitialState {
     /// Last hard state of the log.
     pub hard_state: HardState,
-    /// Index and term of the entry before the first one in `entries`.
-    pub mark: (u64, u64),
+    /// The entry before the first one in `entries`.
+    pub mark: EntryId,
     /// All entries of the log after the mark.
     pub entries: Vec<Entry>,
     /// Members at index `applied`; empty for a member that has yet to join.

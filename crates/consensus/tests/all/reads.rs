@@ -82,7 +82,7 @@ fn no_two_attempts_and_no_two_lives_have_the_same_context() {
         let config = etched_consensus::Config { boot, ..crate::support::config(2) };
         let start = etched_consensus::InitialState {
             hard_state: Default::default(),
-            mark: (0, 0),
+            mark: etched_wal::EntryId::default(),
             entries: Vec::new(),
             conf_state: group.at(1).node.conf_state(),
             applied: 0,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use etched_consensus::{Config, Entry, Error, FlowLimits, InitialState, Output, Role, Writer};
 use etched_proto::raftpb::ConfState;
 use etched_sim::{Loss, SimDisk};
-use etched_wal::{Options, SnapshotMark, Wal};
+use etched_wal::{EntryId, Options, SnapshotMark, Wal};
 
 const ID: u64 = 7;
 
@@ -59,7 +59,7 @@ fn open(disk: &SimDisk, applied: &SnapshotMark) -> Result<Node, Error> {
     };
     let start = InitialState {
         hard_state,
-        mark: (applied.index, applied.term),
+        mark: EntryId { index: applied.index, term: applied.term },
         entries,
         conf_state: conf_state(),
         applied: applied.index,
@@ -185,7 +185,7 @@ fn a_checkpoint_shortens_the_log_and_the_rest_is_replayed() {
 fn a_store_ahead_of_its_log_is_refused() {
     let start = InitialState {
         hard_state: Default::default(),
-        mark: (0, 0),
+        mark: EntryId::default(),
         entries: Vec::new(),
         conf_state: conf_state(),
         applied: 5,
@@ -200,7 +200,7 @@ fn a_store_ahead_of_the_synced_commit_index_counts_as_committed() {
     let entry = |index| Entry { term: 1, index, ..Entry::default() };
     let start = InitialState {
         hard_state: etched_wal::HardState { term: 1, vote: ID, commit: 1 },
-        mark: (0, 0),
+        mark: EntryId::default(),
         entries: (1..=5).map(entry).collect(),
         conf_state: conf_state(),
         applied: 4,

@@ -55,7 +55,7 @@ impl Member {
     pub(crate) fn from_config(config: &Config, voters: &[u64], learners: &[u64]) -> Self {
         let start = InitialState {
             hard_state: Default::default(),
-            mark: (0, 0),
+            mark: etched_wal::EntryId::default(),
             entries: Vec::new(),
             conf_state: ConfState {
                 voters: voters.to_vec(),

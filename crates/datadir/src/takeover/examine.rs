@@ -113,7 +113,7 @@ pub fn examine<D: Disk, S: Source>(
     two_logs::check(disk, paths, state.index)?;
     let mark = newest_mark(disk, paths, state.index)?;
     let log = etched_wal::read(disk, &paths.wal, &mark, state.index)?;
-    let (member_id, cluster_id) = ids(&log)?;
+    let LogOwner { member_id, cluster_id } = owner(&log)?;
     let term = term_at(&state, &mark, &log)?;
     check_commit(&mark, &log)?;
     let (before, unapplied) = log.entries.split_at((state.index - mark.index) as usize);
@@ -292,10 +292,18 @@ fn members_of_snap_file<D: Disk>(
     metadata.and_then(|at| at.conf_state).ok_or_else(|| none(io::ErrorKind::InvalidData.into()))
 }
 
-/// Ids of the member and of its cluster.
-fn ids(log: &Contents) -> Result<(u64, u64), TakeOverError> {
+/// The member that wrote a WAL, and its cluster.
+struct LogOwner {
+    member_id: u64,
+    cluster_id: u64,
+}
+
+fn owner(log: &Contents) -> Result<LogOwner, TakeOverError> {
     let metadata = Metadata::decode(log.metadata.clone()).map_err(|_| TakeOverError::Metadata)?;
-    Ok((metadata.node_id.unwrap_or_default(), metadata.cluster_id.unwrap_or_default()))
+    Ok(LogOwner {
+        member_id: metadata.node_id.unwrap_or_default(),
+        cluster_id: metadata.cluster_id.unwrap_or_default(),
+    })
 }
 
 /// Returns the term of the WAL entry at the database's index, which must match the database's term.

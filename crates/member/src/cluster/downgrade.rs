@@ -10,26 +10,32 @@ use prost::Message as _;
 use crate::cluster::own_version::cluster_and_target;
 use crate::state::member::MemberState;
 
+/// A downgrade that is allowed.
+struct Downgrade {
+    cluster: Version,
+    target: Version,
+}
+
 /// Checks that the cluster can be downgraded to `target`. Returns the current cluster version.
 ///
 /// # Errors
 /// The same errors as etcd's.
 pub async fn validate(member: &MemberState, target: &str) -> Result<Version, Error> {
-    checked_target(member, target).await.map(|(cluster, _)| cluster)
+    checked_target(member, target).await.map(|downgrade| downgrade.cluster)
 }
 
-async fn checked_target(member: &MemberState, target: &str) -> Result<(Version, Version), Error> {
+async fn checked_target(member: &MemberState, target: &str) -> Result<Downgrade, Error> {
     let target = Version::parse_target(target).ok_or(Error::WrongDowngradeVersionFormat)?;
-    let cluster = cluster_and_target(member).0.ok_or(Error::ClusterVersionUnavailable)?;
+    let cluster = cluster_and_target(member).cluster.ok_or(Error::ClusterVersionUnavailable)?;
     member.wait_for_linearizable_read().await?;
-    let (now, downgrade) = cluster_and_target(member);
+    let now = cluster_and_target(member);
     // etcd 3.4 cannot be a member, and etcd 3.5 can exit at its next start during a downgrade.
-    if now.map(Version::previous_minor) != Some(target) || member.allows_etcd_3_5() {
+    if now.cluster.map(Version::previous_minor) != Some(target) || member.allows_etcd_3_5() {
         return Err(Error::InvalidDowngradeTarget);
     }
-    match downgrade {
+    match now.target {
         Some(_) => Err(Error::DowngradeInProcess),
-        None => Ok((cluster, target)),
+        None => Ok(Downgrade { cluster, target }),
     }
 }
 
@@ -42,7 +48,7 @@ pub async fn enable(
     credentials: impl HasCredentials,
     target: &str,
 ) -> Result<(), Error> {
-    let (_, target) = checked_target(member, target).await?;
+    let target = checked_target(member, target).await?.target;
     set_downgrade(member, credentials, Some(target)).await
 }
 
@@ -75,5 +81,5 @@ pub(super) async fn set_downgrade(
 
 /// The cluster's version, major and minor; empty before there is one.
 pub fn short_cluster_version(member: &MemberState) -> String {
-    cluster_and_target(member).0.map(Version::short).unwrap_or_default()
+    cluster_and_target(member).cluster.map(Version::short).unwrap_or_default()
 }

@@ -6,9 +6,18 @@ use etched_proto::membershippb::ClusterVersionSetRequest;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
+/// The versions in the replicated state.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClusterVersions {
+    /// The cluster version, once it has been set.
+    pub(crate) cluster: Option<Version>,
+    /// The target of the downgrade in progress.
+    pub(crate) target: Option<Version>,
+}
+
 /// The cluster version that a single member sets as soon as it is the leader.
 pub fn initial_version(member: &MemberState) -> Option<ClusterVersionSetRequest> {
-    let (cluster, target) = cluster_and_target(member);
+    let ClusterVersions { cluster, target } = cluster_and_target(member);
     match decide(cluster, Version::parse(&for_peers(member)), target) {
         Decision::Set(version) => Some(ClusterVersionSetRequest { ver: version.to_string() }),
         Decision::Keep | Decision::Impossible => None,
@@ -17,9 +26,9 @@ pub fn initial_version(member: &MemberState) -> Option<ClusterVersionSetRequest>
 
 /// Returns the server version that is reported to peers.
 pub fn for_peers(member: &MemberState) -> String {
-    let (cluster, downgrade) = cluster_and_target(member);
+    let ClusterVersions { cluster, target } = cluster_and_target(member);
     // A downgrade already pins the cluster version, and it needs to see which members have not been replaced yet.
-    let holds = member.config.has(Gate::HoldClusterVersion) && downgrade.is_none();
+    let holds = member.config.has(Gate::HoldClusterVersion) && target.is_none();
     match cluster.and_then(held_version).filter(|_| holds) {
         Some(version) => format!("{version}+held"),
         None => ETCD_VERSION.to_owned(),
@@ -27,8 +36,8 @@ pub fn for_peers(member: &MemberState) -> String {
 }
 
 /// The cluster's version and the target of a downgrade.
-pub(crate) fn cluster_and_target(member: &MemberState) -> (Option<Version>, Option<Version>) {
+pub(crate) fn cluster_and_target(member: &MemberState) -> ClusterVersions {
     let cluster = member.cluster.read();
     let target = cluster.downgrade.as_deref().and_then(Version::parse);
-    (Version::parse(&cluster.version), target)
+    ClusterVersions { cluster: Version::parse(&cluster.version), target }
 }

@@ -14,7 +14,7 @@ use prost::Message as _;
 use tokio::sync::futures::Notified;
 
 use super::downgrade;
-use crate::cluster::own_version;
+use crate::cluster::own_version::{self, ClusterVersions};
 use crate::peers::links::client::PeerClient;
 use crate::state::member::MemberState;
 use crate::store::compaction;
@@ -63,7 +63,7 @@ impl<'m> Proposer<'m> {
     }
 
     /// The cluster's version and the target of a downgrade.
-    pub(crate) fn cluster_and_target_version(self) -> (Option<Version>, Option<Version>) {
+    pub(crate) fn cluster_and_target_version(self) -> ClusterVersions {
         own_version::cluster_and_target(self.0)
     }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 use etched_cluster::member::Member;
 use etched_cluster::version::{Decision, Version, decide};
 
+use crate::cluster::own_version::ClusterVersions;
 use crate::cluster::peer_versions::fetch_versions;
 use crate::cluster::proposer::Proposer;
 use crate::state::config::Config;
@@ -63,7 +64,7 @@ async fn member_versions(config: &Config, proposer: Proposer<'_>) -> Vec<(u64, O
 async fn update(proposer: Proposer<'_>, versions: Vec<(u64, Option<Version>)>) {
     let oldest = versions.into_iter().map(|(_, version)| version).collect::<Option<Vec<_>>>();
     let oldest = oldest.and_then(|versions| versions.into_iter().min());
-    let (cluster, target) = proposer.cluster_and_target_version();
+    let ClusterVersions { cluster, target } = proposer.cluster_and_target_version();
     let version = match decide(cluster, oldest, target) {
         Decision::Keep => return,
         Decision::Set(version) => version,
@@ -97,7 +98,8 @@ pub(crate) async fn watch_downgrade(config: &Config, proposer: Proposer<'_>) {
     }
     loop {
         tokio::time::sleep(interval).await;
-        let Some(target) = proposer.cluster_and_target_version().1.filter(|_| proposer.is_leader())
+        let Some(target) =
+            proposer.cluster_and_target_version().target.filter(|_| proposer.is_leader())
         else {
             continue;
         };

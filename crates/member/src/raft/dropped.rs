@@ -23,26 +23,35 @@ pub(super) enum Reason {
     Invalid(InvalidMessage),
 }
 
-/// For each kind: when its last line was written, and the messages that were dropped since then.
+/// The last line that was logged for one kind of reason.
+#[derive(Debug)]
+struct LastLine {
+    kind: Discriminant<Reason>,
+    logged_at: Instant,
+    /// The messages that were dropped since then.
+    unlogged: u64,
+}
+
+/// Limits the rate of log lines, separately for each kind of reason.
 #[derive(Debug, Default)]
-pub(super) struct DropLogger(Vec<(Discriminant<Reason>, Instant, u64)>);
+pub(super) struct DropLogger(Vec<LastLine>);
 
 impl DropLogger {
     /// Counts a dropped message. Returns whether that was logged.
     pub(super) fn count(&mut self, reason: Reason) -> bool {
         let kind = discriminant(&reason);
         let now = clock::now();
-        let count = match self.0.iter_mut().find(|(other, ..)| *other == kind) {
-            Some((_, logged, count)) if now.duration_since(*logged) < INTERVAL => {
-                *count += 1;
+        let count = match self.0.iter_mut().find(|last| last.kind == kind) {
+            Some(last) if now.duration_since(last.logged_at) < INTERVAL => {
+                last.unlogged += 1;
                 return false;
             }
-            Some((_, logged, count)) => {
-                *logged = now;
-                std::mem::take(count) + 1
+            Some(last) => {
+                last.logged_at = now;
+                std::mem::take(&mut last.unlogged) + 1
             }
             None => {
-                self.0.push((kind, now, 0));
+                self.0.push(LastLine { kind, logged_at: now, unlogged: 0 });
                 1
             }
         };

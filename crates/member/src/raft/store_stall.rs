@@ -22,23 +22,31 @@ pub(super) struct StoreStall {
     attempts: usize,
 }
 
-/// An index, and the last time at which it advanced or was up to date.
+/// The progress of one stage.
 #[derive(Debug)]
-struct Progress(u64, Instant);
+struct Progress {
+    index: u64,
+    /// The last time at which `index` advanced or was up to date.
+    since: Instant,
+}
 
 impl Progress {
     /// Returns for how long `index` has stayed below `goal` without a change.
     fn stalled_for(&mut self, index: u64, goal: u64, now: Instant) -> Duration {
-        if index != self.0 || index == goal {
-            *self = Self(index, now);
+        if index != self.index || index == goal {
+            *self = Self { index, since: now };
         }
-        now.saturating_duration_since(self.1)
+        now.saturating_duration_since(self.since)
     }
 }
 
 impl StoreStall {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { apply: Progress(0, now), flusher: Progress(0, now), attempts: 0 }
+        Self {
+            apply: Progress { index: 0, since: now },
+            flusher: Progress { index: 0, since: now },
+            attempts: 0,
+        }
     }
 }
 

@@ -40,8 +40,8 @@ use crate::repair::evidence::repair_state::RepairState;
 use crate::spans;
 use crate::state::clock;
 use crate::state::config::Config;
-use crate::store::database::Store;
 use crate::store::database::disk_state::FileState;
+use crate::store::database::{Store, StoreSizes};
 use crate::watch::wakes::StreamWakers;
 
 /// A read that is canceled after this time counts as slow. This is when etcd would retry the read index request.
@@ -513,7 +513,8 @@ impl MemberState {
     /// The current values of the gauges.
     pub fn observe(&self) -> (GaugeValues, CounterValues) {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
-        let (db_size, db_in_use) = self.store.recent_sizes();
+        let StoreSizes { total_bytes: db_size, in_use_bytes: db_in_use } =
+            self.store.recent_sizes();
         let watch = self.hub.counters();
         let values = GaugeValues {
             has_leader: f64::from(self.leader().is_some()),

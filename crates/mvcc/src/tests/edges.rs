@@ -53,7 +53,7 @@ fn a_reader_answers_nested_transactions_that_only_read() {
 
 #[test]
 fn for_a_hash_a_key_does_not_exist_in_the_revision_that_deletes_it_and_puts_it_again() {
-    let has_key = |rig: &Rig| rig.store.reader().hash_now(&|| true).unwrap().unwrap().1;
+    let has_key = |rig: &Rig| rig.store.reader().hash_now(&|| true).unwrap().unwrap().has_live_keys;
     let mut rig = Rig::new();
     rig.put("a", "");
     rig.delete("a");

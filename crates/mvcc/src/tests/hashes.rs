@@ -7,7 +7,7 @@ use etched_proto::etcdserverpb::request_op::Request;
 
 use super::fake::Rig;
 use super::specs::put;
-use crate::{Error, KvHash};
+use crate::{CurrentHash, Error, KvHash};
 
 #[test]
 fn hashes_around_odd_compactions_are_those_of_etcd() {
@@ -23,7 +23,7 @@ fn hashes_around_odd_compactions_are_those_of_etcd() {
     let now = rig.store.reader().hash_now(&|| true);
     assert_eq!(
         now,
-        Ok(Some((expect(2_587_454_935, 0, 2), true))),
+        Ok(Some(CurrentHash { hash: expect(2_587_454_935, 0, 2), has_live_keys: true })),
         "no check compares what is kept"
     );
     rig.compact(2);
@@ -37,8 +37,8 @@ fn hashes_around_odd_compactions_are_those_of_etcd() {
     rig.compact(3);
     assert_eq!(hash(&rig, 3), expect(3_681_333_679, 2, 3), "the deletion counts as kept");
     let reader = rig.store.reader();
-    let (_, comparable) = reader.hash_now(&|| true).unwrap().expect("nothing cuts it short");
-    assert!(!comparable, "so these two must not be held against each other");
+    let current = reader.hash_now(&|| true).unwrap().expect("nothing cuts it short");
+    assert!(!current.has_live_keys, "so these two must not be held against each other");
     let kept: Vec<_> = reader.compaction_hashes().iter().map(|hash| hash.revision).collect();
     assert_eq!(kept, [2]);
     assert_eq!(hash(&rig, 2), expect(2_587_454_935, 0, 2), "kept, although compacted");
@@ -57,8 +57,8 @@ fn keys_deleted_and_put_again_in_the_hashed_revision_keep_nothing() {
     rig.reset("a", "2");
     let hash = rig.store.reader().hash_kv(3).unwrap().0;
     assert_eq!(hash, KvHash { hash: 3_830_745_096, compact_revision: 2, revision: 3 });
-    let (_, comparable) = rig.store.reader().hash_now(&|| true).unwrap().expect("it is whole");
-    assert!(!comparable, "the hash that is kept of a compaction there filters");
+    let current = rig.store.reader().hash_now(&|| true).unwrap().expect("it is whole");
+    assert!(!current.has_live_keys, "the hash that is kept of a compaction there filters");
     rig.compact(3);
     let hash = rig.store.reader().hash_kv(3).unwrap().0;
     assert_eq!(hash, KvHash { hash: 2_536_807_052, compact_revision: 2, revision: 3 });
@@ -72,8 +72,8 @@ fn a_key_deleted_and_put_twice_in_the_hashed_revision_keeps_nothing() {
     let delete = DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() };
     let puts = ["2", "3"].map(|value| Request::RequestPut(put("a", value)));
     rig.txn([Request::RequestDeleteRange(delete)].into_iter().chain(puts).collect()).unwrap();
-    let (_, comparable) = rig.store.reader().hash_now(&|| true).unwrap().expect("it is whole");
-    assert!(!comparable);
+    let current = rig.store.reader().hash_now(&|| true).unwrap().expect("it is whole");
+    assert!(!current.has_live_keys);
 }
 
 #[test]

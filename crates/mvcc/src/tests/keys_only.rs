@@ -21,7 +21,10 @@ fn only_returned_keys_with_a_lease_are_read_and_they_count_whole() {
     *rig.records.broken.lock() = true;
     assert!(reader.range(&all).is_err() && reader.range_bounded(&all, 0).is_err());
     assert_eq!(range(&reader, &RangeRequest { limit: 1, ..all.clone() }).len(), 1);
-    assert!(matches!(reader.measure(&all), Ok((2, 1000..1100))));
+    assert!(matches!(
+        reader.measure(&all),
+        Ok(crate::RangeMeasurement { count: 2, bytes: 1000..1100 })
+    ));
     assert!(matches!(reader.range_if_small(&all, 500), Ok(None)));
     assert!(matches!(reader.txn_if_small(&txn(vec![Request::RequestRange(all)]), 500), Ok(None)));
 }

@@ -49,6 +49,12 @@ const CHECKPOINT_DIVISOR: u64 = 256;
 /// Pages that a copy needs without any rows.
 const EMPTY_COPY_BYTES: u64 = 20 * 4096;
 
+/// The disk space for a copy, in bytes.
+struct CopySpace {
+    needed: u64,
+    available: u64,
+}
+
 /// The removals and changed rows of all commits since the last step of the copy.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
@@ -139,7 +145,7 @@ impl Storage {
         if self.uncounted_bytes() > 0 {
             self.count_pages()?;
         }
-        let (needed, available) = self.needed_and_available(0)?;
+        let CopySpace { needed, available } = self.needed_and_available(0)?;
         space::SpaceManager { storage: self, writer: &mut self.writer() }
             .release_for_copy(needed, needed.saturating_sub(available))?;
         self.check_space(0)
@@ -150,19 +156,19 @@ impl Storage {
     /// # Errors
     /// [`Error::Io`] if the operating system returns an error.
     pub fn bytes_for_copy(&self) -> Result<u64> {
-        self.needed_and_available(0).map(|(needed, _)| needed)
+        self.needed_and_available(0).map(|space| space.needed)
     }
 
     /// Checks that there is space for the rest of a copy that has `copied` bytes of rows.
     fn check_space(&self, copied: u64) -> Result<()> {
-        let (needed, available) = self.needed_and_available(copied)?;
+        let CopySpace { needed, available } = self.needed_and_available(copied)?;
         if available < needed {
             return Err(Error::NoSpace { file: self.view().guard().file(), usable: true });
         }
         Ok(())
     }
 
-    fn needed_and_available(&self, copied: u64) -> Result<(u64, u64)> {
+    fn needed_and_available(&self, copied: u64) -> Result<CopySpace> {
         let view = self.view();
         let space = self
             .medium
@@ -176,7 +182,8 @@ impl Storage {
         // Allow for pages in the copy's write buffer and for the inaccuracy of the estimate.
         let more = remaining / 8 + whole.min(self.options.cache_bytes as u64 / 2);
         // The space reserved by the margin file is not available to the copy.
-        Ok((remaining + more + left.max(self.medium.reserved()), space.available))
+        let needed = remaining + more + left.max(self.medium.reserved());
+        Ok(CopySpace { needed, available: space.available })
     }
 }
 

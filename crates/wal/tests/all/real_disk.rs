@@ -8,8 +8,8 @@ use bytes::Bytes;
 use etched_proto::raftpb::ConfState;
 use etched_wal::disk::{Disk as _, DiskFile as _, OpenMode, RealDisk};
 use etched_wal::{
-    Entry, Error, HardState, Options, SnapshotMark, Wal, read, read_until_damage, valid_snapshots,
-    valid_snapshots_until_damage,
+    Entry, EntryId, Error, HardState, Options, SnapshotMark, Wal, read, read_until_damage,
+    valid_snapshots, valid_snapshots_until_damage,
 };
 use tempfile::TempDir;
 
@@ -186,7 +186,9 @@ fn of_entries_that_the_store_has_only_the_newest_are_given_and_none_without_its_
         let (wal, contents) = Wal::open(RealDisk, &dir, &at, &options).unwrap();
         let case = format!("{known_bytes} bytes up to {known}");
         assert_eq!(contents.entries, all[first - 1..], "{case}");
-        let before = first.checked_sub(2).map_or((0, 0), |at| (all[at].index, all[at].term));
+        let before = first
+            .checked_sub(2)
+            .map_or(EntryId::default(), |at| EntryId { index: all[at].index, term: all[at].term });
         assert_eq!((contents.prev_entry, wal.last_index()), (before, 50), "{case}");
     }
 }

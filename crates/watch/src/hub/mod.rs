@@ -302,9 +302,9 @@ impl Hub {
             events_total: inner.closed_stream_events,
         };
         for (_, stream) in inner.streams.iter() {
-            let (pending, taken) = stream.outbox.event_counts();
-            counters.pending_events += pending;
-            counters.events_total += taken;
+            let events = stream.outbox.event_counts();
+            counters.pending_events += events.pending;
+            counters.events_total += events.taken;
         }
         counters
     }
@@ -485,7 +485,7 @@ impl Inner {
     /// Removes a stream and its watchers.
     pub(super) fn remove_stream(&mut self, id: Id) {
         let Some(stream) = self.streams.get(id) else { return };
-        self.closed_stream_events += stream.outbox.event_counts().1;
+        self.closed_stream_events += stream.outbox.event_counts().taken;
         let watchers: Vec<Id> = stream.watchers.values().copied().collect();
         for watcher in watchers {
             self.remove_watcher(watcher);

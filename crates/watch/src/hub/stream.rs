@@ -68,7 +68,7 @@ impl Stream {
 
     /// How far the client is behind. This looks at each of its watchers.
     pub fn backlog(&self) -> Backlog {
-        let pending_events = self.outbox.event_counts().0;
+        let pending_events = self.outbox.event_counts().pending;
         let mut backlog = Backlog { pending_events, ..Backlog::default() };
         let inner = self.hub.lock();
         for cursor in inner.watchers_of(self.id).filter_map(|watcher| watcher.state.cursor()) {

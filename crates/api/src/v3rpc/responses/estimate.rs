@@ -4,7 +4,7 @@
 //! estimate decides only when a request runs, and never what it does.
 
 use bytes::Bytes;
-use etched_mvcc::Reader;
+use etched_mvcc::{RangeMeasurement, Reader};
 use etched_proto::etcdserverpb as pb;
 use pb::compare::CompareTarget;
 use pb::range_request::SortTarget;
@@ -148,7 +148,7 @@ impl<'a> Estimator<'a> {
             _ => (in_key_order, limit),
         };
         let is_guess = self.budget.is_some() && !is_plain && !range.range_end.is_empty();
-        let (count, bytes) = self.measure(request, looks_at);
+        let RangeMeasurement { count, bytes } = self.measure(request, looks_at);
         let measured = count.min(looks_at);
         let returned = count.min(limit);
         let bytes = (bytes as u128 * returned as u128 / measured.max(1) as u128) as usize;
@@ -166,13 +166,13 @@ impl<'a> Estimator<'a> {
 
     /// Returns the number of keys in a range, and the size of the first `limit` of them. Both are zero for a request
     /// that will fail.
-    fn measure(&mut self, request: pb::RangeRequest, limit: usize) -> (usize, usize) {
+    fn measure(&mut self, request: pb::RangeRequest, limit: usize) -> RangeMeasurement {
         let request = pb::RangeRequest { limit: i64::try_from(limit).unwrap_or(0), ..request };
-        let (count, bytes) = self.reader.measure(&request).unwrap_or_default();
+        let measured = self.reader.measure(&request).unwrap_or_default();
         if let Some((keys, _)) = &mut self.budget {
-            *keys = keys.saturating_sub(count.min(limit));
+            *keys = keys.saturating_sub(measured.count.min(limit));
         }
-        (count, bytes)
+        measured
     }
 
     fn count(&mut self, key: &[u8], range_end: &[u8]) -> usize {

@@ -66,7 +66,7 @@ impl Maintenance for MaintenanceService {
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {
         self.member.authorize(&self.credentials, Action::Authenticated)?;
-        let (db_size, db_size_in_use) = self.member.store.recent_sizes();
+        let sizes = self.member.store.recent_sizes();
         let status = self.member.raft.log_position();
         let cluster = self.member.cluster().clone();
         let mut errors = Vec::new();
@@ -80,13 +80,13 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(pb::StatusResponse {
             header: Some(self.member.header(self.member.reader.current_revision())),
             version: etched_cluster::version::ETCD_VERSION.to_owned(),
-            db_size: db_size as i64,
+            db_size: sizes.total_bytes as i64,
             leader: self.member.leader().map_or(0, MemberId::get),
             raft_index: status.commit,
             raft_term: status.term,
             raft_applied_index: status.applied,
             errors,
-            db_size_in_use: db_size_in_use as i64,
+            db_size_in_use: sizes.in_use_bytes as i64,
             is_learner: self.member.raft.is_learner(),
             storage_version: self.member.storage_version(),
             db_size_quota: self.member.config.quota_bytes.map_or(-1, |quota| quota as i64),

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
-use etched_mvcc::KvHash;
+use etched_mvcc::CurrentHash;
 use etched_proto::etcdserverpb::AlarmType;
 use tokio::sync::{oneshot, watch};
 
@@ -86,13 +86,14 @@ pub async fn initial_check(state: &MemberState) -> Result<(), StartError> {
     let own = format!("{:x}", state.member_id);
     let timeout = state.config.request_timeout();
     tracing::info!("local-member-id" = own, ?timeout, "starting initial corruption check");
-    let (first, comparable) = hash_now(state).map_err(|missed| StartError::NoHash {
-        member: own.clone(),
-        reason: match missed {
-            CheckError::Temporary(reason) | CheckError::Unreadable(reason) => reason,
-            CheckError::Stopping => "the member ends".to_owned(),
-        },
-    })?;
+    let CurrentHash { hash: first, has_live_keys: comparable } =
+        hash_now(state).map_err(|missed| StartError::NoHash {
+            member: own.clone(),
+            reason: match missed {
+                CheckError::Temporary(reason) | CheckError::Unreadable(reason) => reason,
+                CheckError::Stopping => "the member ends".to_owned(),
+            },
+        })?;
     let results = peer_hashes::fetch_all(state, first.revision).await;
     let hashes = LocalHashes { id: state.member_id, first, second: first, comparable };
     if verdict::is_inconsistent(&hashes, &results) {
@@ -247,13 +248,13 @@ async fn check_compactions(member: &MemberState, progress: &mut CompactionProgre
 }
 
 async fn check(member: &Arc<MemberState>) -> Result<(), CheckError> {
-    let (first, comparable) = hash_on_thread(member).await?;
+    let CurrentHash { hash: first, has_live_keys: comparable } = hash_on_thread(member).await?;
     let results = peer_hashes::fetch_all(member, first.revision).await;
     // This goes through the raft thread even if this member is the only voter. After it, this member has applied
     // everything that a learner had applied when it answered.
     let read = member.raft.mailbox().read_index(member.config.request_timeout()).await;
     read.map_err(|error| CheckError::Temporary(error.status().1.to_owned()))?;
-    let (second, _) = hash_on_thread(member).await?;
+    let second = hash_on_thread(member).await?.hash;
     let own = LocalHashes { id: member.member_id, first, second, comparable };
     if let Some(accused) = verdict::find_corrupt_member(&own, &results) {
         member.raise_alarm_for(accused, AlarmType::Corrupt);
@@ -264,7 +265,7 @@ async fn check(member: &Arc<MemberState>) -> Result<(), CheckError> {
 }
 
 /// Computes the hash on a dedicated low-priority thread, because hashing can take a long time.
-async fn hash_on_thread(state: &Arc<MemberState>) -> Result<(KvHash, bool), CheckError> {
+async fn hash_on_thread(state: &Arc<MemberState>) -> Result<CurrentHash, CheckError> {
     let (done, hash) = oneshot::channel();
     let member = Arc::clone(state);
     let work = move || {
@@ -277,8 +278,8 @@ async fn hash_on_thread(state: &Arc<MemberState>) -> Result<(KvHash, bool), Chec
     hash.await.map_err(|error| CheckError::Temporary(error.to_string()))?
 }
 
-/// Returns the hash, and whether other members' hashes of the same revision can be compared with it.
-fn hash_now(member: &MemberState) -> Result<(KvHash, bool), CheckError> {
+/// Computes the hash on this thread, and records the duration.
+fn hash_now(member: &MemberState) -> Result<CurrentHash, CheckError> {
     let started = Instant::now();
     let hash = member.reader.hash_now(&|| !member.store.flush.is_stopping());
     let hash = hash.map_err(|error| CheckError::Unreadable(error.to_string()))?;
@@ -291,6 +292,7 @@ mod tests {
     use etched_apply::error::Error;
     use etched_apply::raft_request::RequestKind;
     use etched_authentication::NoCredentials;
+    use etched_mvcc::KvHash;
     use etched_proto::etcdserverpb as pb;
     use etched_sim::SimDisk;
     use prost::Message as _;
@@ -328,8 +330,8 @@ mod tests {
         testing::with_member(booted, async |member, _| {
             put(&member, "k", b"v").await.expect("no alarm");
             check(&member).await.expect("a sound store");
-            let (hash, comparable) = hash_now(&member).expect("a sound store");
-            assert!(comparable, "there is a key");
+            let CurrentHash { hash, has_live_keys } = hash_now(&member).expect("a sound store");
+            assert!(has_live_keys, "there is a key");
             put(&member, "k", b"v").await.expect("no alarm");
             let second = KvHash { hash: !hash.hash, ..hash };
             let own = LocalHashes { id: member.member_id, first: hash, second, comparable: true };

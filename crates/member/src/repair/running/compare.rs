@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_apply::error::Error;
-use etched_mvcc::KvHash;
+use etched_mvcc::{CurrentHash, KvHash};
 use etched_proto::etcdserverpb::AlarmType;
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -224,7 +224,7 @@ impl Comparison {
         })
         .await;
         // If the store has no keys, healthy members can have different hashes.
-        let Ok((own, true)) = own else { return true };
+        let Ok(CurrentHash { hash: own, has_live_keys: true }) = own else { return true };
         let caller = state.as_caller();
         let history = Some(state.history());
         let request = StoreHashRequest { caller, history, revision: own.revision };

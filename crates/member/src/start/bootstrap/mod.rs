@@ -30,7 +30,7 @@ use etched_proto::raftpb::ConfState;
 use etched_storage::{Applied, OpenedState};
 use etched_system::Budgets;
 use etched_wal::disk::Disk;
-use etched_wal::{Contents, Entry, EntryKind, HardState, SnapshotMark, Wal};
+use etched_wal::{Contents, Entry, EntryId, EntryKind, HardState, SnapshotMark, Wal};
 use etched_watch::{CatchUp, Hub};
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
@@ -183,7 +183,7 @@ pub fn boot<D: Disk>(
     let (hub, catch_up) = Hub::new(reader.current_revision(), reader.compact_revision());
     let replayed = match log.is_new {
         true => 0,
-        false => log.start.entries.last().map_or(log.start.mark.0, |entry| entry.index),
+        false => log.start.entries.last().map_or(log.start.mark.index, |entry| entry.index),
     };
     storage.set_log_end(replayed);
     let state = ReplicatedState {
@@ -396,7 +396,7 @@ fn bootstrap_log<D: Disk>(
     let (hard_state, entries) = save_first_entries(begins, &mut wal)?;
     let start = InitialState {
         hard_state,
-        mark: (0, 0),
+        mark: EntryId::default(),
         entries,
         conf_state: ConfState::default(),
         applied: 0,

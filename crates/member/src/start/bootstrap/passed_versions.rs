@@ -20,23 +20,23 @@ use etched_apply::v2_request::V2Request;
 use etched_cluster::conf_change::{self, ConfChangeError, MembershipError};
 use etched_cluster::state::Cluster;
 use etched_cluster::version::{OWN, Version};
-use etched_wal::{Entry, EntryKind};
+use etched_wal::{Entry, EntryId, EntryKind};
 
 /// An entry longer than this cannot be one that sets the cluster version.
 const BYTES_MAX: usize = 64;
 
-/// Removes all entries up to the last one that a new member could not apply. `follows` is the index and term before the
-/// first entry; `applied` is the store's index.
+/// Removes all entries up to the last one that a new member could not apply. `follows` is the entry before the first
+/// one; `applied` is the store's index.
 pub(super) fn trim_incompatible_entries(
     entries: &mut Vec<Entry>,
-    follows: &mut (u64, u64),
+    follows: &mut EntryId,
     applied: u64,
 ) {
     let passed = &entries[..entries.partition_point(|entry| entry.index <= applied)];
     let last = last_above_cluster_version(passed).max(passed.iter().rposition(is_legacy_request));
     if let Some(place) = last.max(second_learner(passed)) {
         let last = entries.drain(..=place).next_back().expect("the range has an entry");
-        *follows = (last.index, last.term);
+        *follows = EntryId { index: last.index, term: last.term };
     }
 }
 
@@ -112,9 +112,9 @@ mod tests {
             Entry { term: 2, index, kind: EntryKind::Normal, data }
         };
         let mut entries: Vec<Entry> = versions.iter().zip(1..).map(entry).collect();
-        let mut follows = (0, 0);
+        let mut follows = EntryId::default();
         trim_incompatible_entries(&mut entries, &mut follows, applied);
-        (follows, entries.iter().map(|entry| entry.index).collect())
+        ((follows.index, follows.term), entries.iter().map(|entry| entry.index).collect())
     }
 
     #[test]
@@ -150,9 +150,9 @@ mod tests {
             let entry = |(data, index)| Entry { term: 2, index, kind: EntryKind::ConfChange, data };
             let mut entries: Vec<Entry> =
                 [add(1, "a"), second, third].into_iter().zip(1..).map(entry).collect();
-            let mut follows = (0, 0);
+            let mut follows = EntryId::default();
             trim_incompatible_entries(&mut entries, &mut follows, applied);
-            assert_eq!(follows.0, wanted, "{case}");
+            assert_eq!(follows.index, wanted, "{case}");
         }
     }
 

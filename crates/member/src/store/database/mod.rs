@@ -35,6 +35,15 @@ pub(crate) struct VolumeSizes {
     pub(crate) available_bytes: u64,
 }
 
+/// The size of the store. Both fields include records that are not in the file yet. etcd's file has new data after a
+/// tenth of a second, and dashboards expect that.
+#[derive(Debug, Clone, Copy)]
+pub struct StoreSizes {
+    /// All bytes, including free pages. This is at least `in_use_bytes`.
+    pub total_bytes: u64,
+    pub in_use_bytes: u64,
+}
+
 pub struct Store {
     pub(crate) storage: Arc<Storage>,
     pub(crate) flush: FlushQueue,
@@ -80,23 +89,22 @@ impl Store {
         self.file_sizes.for_quota()
     }
 
-    /// Size of the store in bytes, and how much of it is in use. Both include records that are not in the file yet.
-    /// etcd's file has new data after a tenth of a second, and dashboards expect that.
-    pub fn sizes(&self) -> (u64, u64) {
+    /// The size of the store, and how much of it is in use.
+    pub fn sizes(&self) -> StoreSizes {
         let file = self.storage.sizes().unwrap_or_default().file_bytes;
         let in_use = self.file_sizes.in_use();
-        (file.max(in_use), in_use)
+        StoreSizes { total_bytes: file.max(in_use), in_use_bytes: in_use }
     }
 
     /// Like [`Self::sizes`], for network threads. While the mount hangs, the size of the file is the last known one.
-    pub fn recent_sizes(&self) -> (u64, u64) {
+    pub fn recent_sizes(&self) -> StoreSizes {
         let storage = Arc::clone(&self.storage);
         let measure = move |volume: &mut VolumeSizes| {
             volume.file_bytes = storage.sizes().unwrap_or_default().file_bytes;
         };
         let file = self.volume.lock().update(measure).file_bytes;
         let in_use = self.file_sizes.in_use();
-        (file.max(in_use), in_use)
+        StoreSizes { total_bytes: file.max(in_use), in_use_bytes: in_use }
     }
 
     /// Bytes that stay free for the tombstones of all keys with a lease, as the flusher has last measured them.

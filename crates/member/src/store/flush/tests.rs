@@ -219,7 +219,7 @@ fn records_that_are_in_the_file_and_still_in_memory_count_once() {
     member.propose(RequestKind::Put, &put).expect("a working disk");
     let state = Arc::clone(&member.state);
     let check = |when| {
-        for bytes in [state.store.live_bytes(), state.store.sizes().1] {
+        for bytes in [state.store.live_bytes(), state.store.sizes().in_use_bytes] {
             assert!((1_000_000..1_100_000).contains(&bytes), "{bytes} bytes {when}");
         }
     };

@@ -163,7 +163,7 @@ async fn disarm_own(
 
 /// This may wait for the disk.
 fn disk_has_space(store: &Store) -> bool {
-    let usable = store.sizes().0.saturating_add(store.storage.available_bytes());
+    let usable = store.sizes().total_bytes.saturating_add(store.storage.available_bytes());
     let bytes = DISK_BYTES.min(usable / FREE_DISK_DIVISOR) + store.lease_reserve();
     store.storage.has_space_for(bytes, Margin::Data).unwrap_or(false)
 }
