@@ -298,7 +298,8 @@ impl Applier {
     }
 
     fn set_cluster_version(&mut self, text: String) -> Result<ApplyResponse, Failure> {
-        let version = version::parse_compatible(&text).map_err(Failure::Fatal)?;
+        let version =
+            version::parse_compatible(&text).map_err(|error| Failure::Fatal(error.to_string()))?;
         let before = Version::parse(&self.state.cluster.read().version).map(Version::short);
         self.notify(Notice::ClusterVersion { before, now: version.short() });
         Ok(self.change_cluster(|cluster| cluster.set_version(text)))

@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
 
 use super::JwtOptions;
-use super::key::{Key, Method};
+use super::key::{Key, KeyError, Method};
 
 /// Time between two checks whether the key files have changed.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,11 +47,10 @@ type FileStamp = (SystemTime, u64);
 
 impl Jwt {
     /// # Errors
-    /// One line with the error in the options or in the keys.
-    pub(super) fn new(options: JwtOptions) -> Result<Self, String> {
-        let method = Method::from_name(&options.sign_method).ok_or_else(|| {
-            format!("auth: invalid auth options: sign method {:?}", options.sign_method)
-        })?;
+    /// [`KeyError`] if the options or the keys are invalid.
+    pub(super) fn new(options: JwtOptions) -> Result<Self, KeyError> {
+        let method = Method::from_name(&options.sign_method)
+            .ok_or_else(|| KeyError::UnknownMethod(options.sign_method.clone()))?;
         let files = stamps(&options);
         let key = read_key(method, &options)?;
         let key_files = KeyFiles { checked_at: Instant::now(), files, failure: None };
@@ -137,7 +136,8 @@ impl KeyFiles {
                 self.failure = None;
                 tracing::info!("read the changed keys of auth tokens");
             }
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 if self.failure.as_ref() != Some(&reason) {
                     tracing::error!(
                         reason,
@@ -165,16 +165,15 @@ fn stamps(options: &JwtOptions) -> [Option<FileStamp>; 2] {
     })
 }
 
-fn read_key(method: &'static Method, options: &JwtOptions) -> Result<Key, String> {
+fn read_key(method: &'static Method, options: &JwtOptions) -> Result<Key, KeyError> {
     let read = |path: &Option<PathBuf>| path.as_deref().map(read_file).transpose();
     let private = read(&options.private_key)?;
     let public = read(&options.public_key)?;
     Key::new(method, private.as_deref(), public.as_deref())
 }
 
-fn read_file(path: &Path) -> Result<Vec<u8>, String> {
-    fs::read(path)
-        .map_err(|error| format!("auth: invalid auth options: open {}: {error}", path.display()))
+fn read_file(path: &Path) -> Result<Vec<u8>, KeyError> {
+    fs::read(path).map_err(|error| KeyError::Unreadable { path: path.to_owned(), error })
 }
 
 #[cfg(test)]
@@ -198,7 +197,7 @@ mod tests {
     }
 
     fn refused(method: &str, private: Option<&str>, public: Option<&str>) -> String {
-        Jwt::new(options(method, private, public)).err().expect("refused")
+        Jwt::new(options(method, private, public)).err().expect("refused").to_string()
     }
 
     #[test]
@@ -393,7 +392,7 @@ mod tests {
                     assert!(made, "what a key signs it also checks");
                     etched_fuzz::shape(&[1, usize::from(how % 13)])
                 }
-                Err(reason) => etched_fuzz::outcome(&reason),
+                Err(reason) => etched_fuzz::outcome(&reason.to_string()),
             }
         });
     }

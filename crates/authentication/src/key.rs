@@ -1,6 +1,10 @@
 //! Keys for signing and verifying tokens, for every signing method that etcd supports.
 
+use std::io;
+use std::path::PathBuf;
+
 use aws_lc_rs::encoding::AsDer as _;
+use aws_lc_rs::error::KeyRejected;
 use aws_lc_rs::hmac::{self, HMAC_SHA256, HMAC_SHA384, HMAC_SHA512};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
@@ -11,6 +15,37 @@ use aws_lc_rs::signature::{
     RSA_PSS_2048_8192_SHA256, RSA_PSS_2048_8192_SHA384, RSA_PSS_2048_8192_SHA512, RSA_PSS_SHA256,
     RSA_PSS_SHA384, RSA_PSS_SHA512, RsaEncoding, RsaKeyPair, VerificationAlgorithm,
 };
+
+/// Why tokens cannot be signed or verified. The texts that start with `auth:` follow etcd's.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyError {
+    /// The signing method is not supported.
+    #[error("auth: invalid auth options: sign method {0:?}")]
+    UnknownMethod(String),
+    /// A key file cannot be read.
+    #[error("auth: invalid auth options: open {}: {error}", path.display())]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        error: io::Error,
+    },
+    /// Neither file contains a key that the method can use.
+    #[error("auth: missing key data")]
+    Missing,
+    /// The private key is not in PEM format.
+    #[error("the private key file is no PEM file")]
+    NotPem,
+    /// The private key is invalid, or belongs to another method.
+    #[error("the private key is refused: {0}")]
+    InvalidPrivateKey(KeyRejected),
+    /// The public key is invalid, or belongs to another method.
+    #[error("the public key file holds no key for this method")]
+    InvalidPublicKey,
+    /// The two keys are not a pair.
+    #[error("auth: public and private keys don't match")]
+    Mismatch,
+}
 
 /// A signing method.
 pub(super) struct Method {
@@ -56,10 +91,10 @@ impl Method {
     }
 
     /// Reads a key pair from the contents of a file: PKCS #8, PKCS #1 or SEC 1.
-    fn key_pair(&self, file: &[u8]) -> Result<KeyPair, String> {
+    fn key_pair(&self, file: &[u8]) -> Result<KeyPair, KeyError> {
         let der = match self.algorithm {
             Algorithm::Hmac(_) => file.to_vec(),
-            _ => etched_tls::key_from_pem(file).ok_or("the private key file is no PEM file")?,
+            _ => etched_tls::key_from_pem(file).ok_or(KeyError::NotPem)?,
         };
         let pair = match self.algorithm {
             Algorithm::Hmac(algorithm) => {
@@ -75,7 +110,7 @@ impl Method {
                 Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).map(KeyPair::Ed25519)
             }
         };
-        pair.map_err(|reason| format!("the private key is refused: {reason}"))
+        pair.map_err(KeyError::InvalidPrivateKey)
     }
 
     /// Reads a public key. None if it is not a key for this method.
@@ -108,30 +143,30 @@ impl Key {
     /// Reads the keys from the contents of the files. For `HS...`, the private file is the secret.
     ///
     /// # Errors
-    /// One line with the error. It has etcd's text if there is one.
+    /// [`KeyError`] if a key is missing or invalid, or if the keys are not a pair.
     pub(super) fn new(
         method: &'static Method,
         private: Option<&[u8]>,
         public: Option<&[u8]>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, KeyError> {
         let private = private.filter(|bytes| !bytes.is_empty());
         let public = public
             .filter(|bytes| !bytes.is_empty() && !matches!(method.algorithm, Algorithm::Hmac(_)));
         if private.or(public).is_none() {
-            return Err("auth: missing key data".to_owned());
+            return Err(KeyError::Missing);
         }
         let pair = private.map(|file| method.key_pair(file)).transpose()?;
         let own = pair.as_ref().and_then(|pair| pair.public_key(method));
         let given = public.map(|file| {
             let key = etched_tls::key_from_pem(file).and_then(|der| method.public_key(&der));
-            key.ok_or("the public key file holds no key for this method")
+            key.ok_or(KeyError::InvalidPublicKey)
         });
         let given = given.transpose()?;
         let der = |key: &ParsedPublicKey| key.as_der().ok().map(|der| der.as_ref().to_vec());
         if let (Some(own), Some(given)) = (&own, &given)
             && der(own) != der(given)
         {
-            return Err("auth: public and private keys don't match".to_owned());
+            return Err(KeyError::Mismatch);
         }
         Ok(Self { pair, public: own.or(given) })
     }

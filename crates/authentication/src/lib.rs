@@ -37,6 +37,7 @@ pub use config::{AuthConfig, JwtOptions, TokenKind};
 use credentials::fingerprint;
 pub use credentials::{Credentials, HasCredentials, NoCredentials};
 use jwt::Jwt;
+pub use key::KeyError;
 pub use passwords::Passwords;
 use workers::WorkerPool;
 
@@ -68,8 +69,8 @@ impl TokenProvider {
     /// anything on disk.
     ///
     /// # Errors
-    /// A one-line reason why tokens cannot be signed or verified.
-    pub fn new(config: &AuthConfig) -> Result<Self, String> {
+    /// [`KeyError`] if tokens cannot be signed or verified.
+    pub fn new(config: &AuthConfig) -> Result<Self, KeyError> {
         Ok(match &config.token {
             TokenKind::Off => Self::Off,
             TokenKind::Simple => {

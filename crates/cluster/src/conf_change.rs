@@ -165,7 +165,9 @@ fn check_urls_unused<'m>(
 pub fn decode(entry: &Entry) -> Result<ConfChange, etched_consensus::Error> {
     let change = match entry.kind {
         EntryKind::ConfChangeV2 => Err("it changes several members at once".to_owned()),
-        EntryKind::Normal | EntryKind::ConfChange => ConfChange::decode(entry.data.clone()),
+        EntryKind::Normal | EntryKind::ConfChange => {
+            ConfChange::decode(entry.data.clone()).map_err(|error| error.to_string())
+        }
     };
     change.map_err(|reason| malformed_error(entry, reason))
 }

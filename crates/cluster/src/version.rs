@@ -147,14 +147,25 @@ pub struct ClusterIsNewer {
     pub cluster: String,
 }
 
+/// Why this server cannot accept a cluster version.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ClusterVersionError {
+    /// The text is not a version.
+    #[error("cluster version {0:?} is none")]
+    Malformed(String),
+    /// The version is above this server's.
+    #[error(transparent)]
+    Newer(#[from] ClusterIsNewer),
+}
+
 /// Parses the version in a `ClusterVersionSetRequest`.
 ///
 /// # Errors
 /// This server cannot be a member of such a cluster. etcd panics then.
-pub fn parse_compatible(text: &str) -> Result<Version, String> {
+pub fn parse_compatible(text: &str) -> Result<Version, ClusterVersionError> {
     let version =
-        Version::parse(text).ok_or_else(|| format!("cluster version {text:?} is none"))?;
-    check_compatible(version).map_err(|error| error.to_string())?;
+        Version::parse(text).ok_or_else(|| ClusterVersionError::Malformed(text.to_owned()))?;
+    check_compatible(version)?;
     Ok(version)
 }
 

@@ -33,6 +33,17 @@ pub enum ConfChangeKind {
     AddLearnerNode,
 }
 
+/// Why bytes are not a [`ConfChange`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidConfChange {
+    /// The bytes are not a protobuf message of this type.
+    #[error(transparent)]
+    Malformed(#[from] prost::DecodeError),
+    /// The number of the change's type is unknown.
+    #[error("unknown type {0}")]
+    UnknownType(i32),
+}
+
 impl ConfChange {
     /// Encodes the change like etcd, which writes the type even if it is 0.
     pub fn encode(&self) -> Bytes {
@@ -54,17 +65,16 @@ impl ConfChange {
     /// Decodes the change.
     ///
     /// # Errors
-    /// The reason why it cannot be decoded.
-    pub fn decode(data: Bytes) -> Result<Self, String> {
+    /// [`InvalidConfChange`].
+    pub fn decode(data: Bytes) -> Result<Self, InvalidConfChange> {
         let message = raftpb::ConfChange::decode(data.clone())
-            .or_else(|error| Self::decode_as_etcd(&data).ok_or(error))
-            .map_err(|error| error.to_string())?;
+            .or_else(|error| Self::decode_as_etcd(&data).ok_or(error))?;
         let kind = match message.r#type.unwrap_or_default() {
             0 => ConfChangeKind::AddNode,
             1 => ConfChangeKind::RemoveNode,
             2 => ConfChangeKind::UpdateNode,
             3 => ConfChangeKind::AddLearnerNode,
-            other => return Err(format!("unknown type {other}")),
+            other => return Err(InvalidConfChange::UnknownType(other)),
         };
         Ok(Self {
             id: message.id.unwrap_or_default(),

@@ -36,7 +36,7 @@ mod spill;
 mod writer;
 
 pub use check::InvalidMessage;
-pub use convert::{ConfChange, ConfChangeKind};
+pub use convert::{ConfChange, ConfChangeKind, InvalidConfChange};
 pub use etched_wal::{Entry, EntryKind};
 pub use implied_commit::implied_hard_state;
 pub use node::{

@@ -34,7 +34,7 @@ fn fuzzed_changes_of_members_read_back() {
                 assert_eq!(again.as_ref(), Ok(&change));
                 shape(&[1, change.kind as usize, change.context.len()])
             }
-            Err(error) => outcome(&error),
+            Err(error) => outcome(&error.to_string()),
         }
     });
 }

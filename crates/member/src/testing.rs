@@ -70,7 +70,7 @@ pub fn open_member<D: Disk>(
 ) -> Result<MemberParts<D>, String> {
     let (storage, _etcd_lock) =
         open_storage(&config, disk, open, received).map_err(|error| error.to_string())?;
-    let tokens = TokenProvider::new(&config.auth)?;
+    let tokens = TokenProvider::new(&config.auth).map_err(|error| error.to_string())?;
     boot(config, begins, process, disk.clone(), storage, tokens).map_err(|error| error.to_string())
 }
 

@@ -129,8 +129,22 @@ pub(crate) fn decode_split_row(revision: Revision, row: &[u8]) -> Option<(u16, &
     is_whole.then_some((u16::from_le_bytes([low, high]), rest))
 }
 
-/// Reads a stored record. Returns whether it is a tombstone, and its bytes. If the record was packed, these are in
-/// `buffer`.
+/// The damage that was found in a stored record or row.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum DecodeError {
+    #[error("missing checksum of record {}.{}", .0.main, .0.sub)]
+    MissingChecksum(Revision),
+    #[error("checksum mismatch of record {}.{}", .0.main, .0.sub)]
+    RecordChecksum(Revision),
+    #[error("unknown flags of record {}.{}", .0.main, .0.sub)]
+    UnknownFlags(Revision),
+    #[error("damaged block of record {}.{}", .0.main, .0.sub)]
+    DamagedBlock(Revision),
+    #[error("checksum mismatch in table {table}, key {}", key.escape_ascii())]
+    RowChecksum { table: String, key: Vec<u8> },
+}
+
+/// Reads a stored record. If the record was compressed, its bytes are in `buffer`.
 ///
 /// # Errors
 /// What is wrong with the record.
@@ -138,24 +152,23 @@ pub(crate) fn decode_record<'a>(
     revision: Revision,
     stored: &'a [u8],
     buffer: &'a mut Vec<u8>,
-) -> Result<(bool, &'a [u8]), String> {
-    let bad = |what: &str| format!("{what} of record {}.{}", revision.main, revision.sub);
+) -> Result<RawRecord<'a>, DecodeError> {
     let Some((crc, rest)) = stored.split_first_chunk::<4>() else {
-        return Err(bad("missing checksum"));
+        return Err(DecodeError::MissingChecksum(revision));
     };
     if u32::from_le_bytes(*crc) != record_crc(revision, rest) {
-        return Err(bad("checksum mismatch"));
+        return Err(DecodeError::RecordChecksum(revision));
     }
     let (flags, bytes) = match rest.split_first() {
         Some((&flags, bytes)) if flags <= FLAG_TOMBSTONE | FLAG_COMPRESSED => (flags, bytes),
-        _ => return Err(bad("unknown flags")),
+        _ => return Err(DecodeError::UnknownFlags(revision)),
     };
     let tombstone = flags & FLAG_TOMBSTONE != 0;
     if flags & FLAG_COMPRESSED == 0 {
-        return Ok((tombstone, bytes));
+        return Ok(RawRecord { tombstone, bytes });
     }
-    let bytes = packed::decompress(bytes, buffer).ok_or_else(|| bad("damaged block"))?;
-    Ok((tombstone, bytes))
+    let bytes = packed::decompress(bytes, buffer).ok_or(DecodeError::DamagedBlock(revision))?;
+    Ok(RawRecord { tombstone, bytes })
 }
 
 /// The checksum of a row. It covers the length of the key, so that no byte can move between key and value unnoticed.
@@ -181,10 +194,10 @@ pub(crate) fn decode_row<'a>(
     table: &str,
     key: &[u8],
     stored: &'a [u8],
-) -> Result<&'a [u8], String> {
+) -> Result<&'a [u8], DecodeError> {
     match stored.split_first_chunk::<ROW_HEAD>() {
         Some((crc, value)) if u32::from_le_bytes(*crc) == row_crc(table, key, value) => Ok(value),
-        _ => Err(format!("checksum mismatch in table {table}, key {}", key.escape_ascii())),
+        _ => Err(DecodeError::RowChecksum { table: table.to_owned(), key: key.to_vec() }),
     }
 }
 
@@ -259,7 +272,7 @@ pub(crate) fn decode_owned_row(
     table: Table,
     key: &[u8],
     stored: &[u8],
-) -> Result<(Bytes, Bytes), String> {
+) -> Result<(Bytes, Bytes), DecodeError> {
     let value = decode_row(table.name(), key, stored)?;
     Ok((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
 }
@@ -285,7 +298,10 @@ mod tests {
         let mut stored = Vec::new();
         encode_record(&mut stored, here, true, b"abc");
         let buffer = &mut Vec::new();
-        assert_eq!(decode_record(here, &stored, buffer), Ok((true, &b"abc"[..])));
+        assert_eq!(
+            decode_record(here, &stored, buffer),
+            Ok(RawRecord { tombstone: true, bytes: b"abc" })
+        );
         assert!(decode_record(there, &stored, buffer).is_err());
         stored[4] = 0;
         assert!(decode_record(here, &stored, buffer).is_err());
@@ -300,7 +316,10 @@ mod tests {
             let mut stored = Vec::new();
             encode_record(&mut stored, at, tombstone, &text);
             assert!(stored.len() < text.len() / 10);
-            assert_eq!(decode_record(at, &stored, &mut Vec::new()), Ok((tombstone, &text[..])));
+            assert_eq!(
+                decode_record(at, &stored, &mut Vec::new()),
+                Ok(RawRecord { tombstone, bytes: &text })
+            );
         }
     }
 

@@ -269,7 +269,7 @@ impl OpenFile {
                 return Ok(None);
             };
             let value = codec::decode_row(INTERNAL_TABLE, key, stored.value());
-            Ok(Some(value.map_err(|what| guard.damaged(what))?.to_vec()))
+            Ok(Some(value.map_err(|error| guard.damaged(error.to_string()))?.to_vec()))
         };
         let row =
             |key| optional(key)?.ok_or_else(|| guard.damaged("a row of table etched is missing"));

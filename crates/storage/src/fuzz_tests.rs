@@ -1,7 +1,7 @@
 //! Fuzz tests of rows and records with any bytes. For damage of redb's own pages, see `tests/damage.rs`.
 
 use etched_fuzz::{Target, outcome, shape};
-use etched_mvcc::Revision;
+use etched_mvcc::{RawRecord, Revision};
 use etched_proto::raftpb::ConfState;
 
 use crate::codec::{FileState, decode_record, decode_row, encode_record, encode_row, record_crc};
@@ -39,16 +39,16 @@ fn fuzzed_records_and_rows_are_what_was_stored_or_refused() {
 
 fn record(at: Revision, stored: &[u8]) -> u64 {
     match decode_record(at, stored, &mut Vec::new()) {
-        Ok((tombstone, bytes)) => {
+        Ok(RawRecord { tombstone, bytes }) => {
             // A record can have several packed forms, and another version of etched may have packed it when this one
             // does not.
             let mut again = Vec::new();
             let mut space = Vec::new();
             encode_record(&mut again, at, tombstone, bytes);
-            assert_eq!(decode_record(at, &again, &mut space), Ok((tombstone, bytes)));
+            assert_eq!(decode_record(at, &again, &mut space), Ok(RawRecord { tombstone, bytes }));
             shape(&[2, usize::from(tombstone), bytes.len()])
         }
-        Err(what) => outcome(&what),
+        Err(what) => outcome(&what.to_string()),
     }
 }
 

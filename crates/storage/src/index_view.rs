@@ -41,7 +41,7 @@ impl IndexTable {
             let stored =
                 found.ok_or_else(|| guard.damaged("a row of table key_index is missing"))?;
             let value = codec::decode_row(TABLE, &key, stored.value());
-            value.map(<[u8]>::to_vec).map_err(|what| guard.damaged(what))
+            value.map(<[u8]>::to_vec).map_err(|error| guard.damaged(error.to_string()))
         })
     }
 }

@@ -197,9 +197,8 @@ impl View {
             joined.extend_from_slice(rest);
             stored = joined;
         }
-        let record = codec::decode_record(revision, stored, unpacked);
-        let (tombstone, bytes) = record.map_err(|what| guard.damaged(what))?;
-        Ok(RawRecord { tombstone, bytes })
+        codec::decode_record(revision, stored, unpacked)
+            .map_err(|error| guard.damaged(error.to_string()))
     }
 
     /// Calls `visit` for every record in `from..until`, in order, until it breaks. Does not copy the records.
@@ -408,7 +407,7 @@ impl View {
             for row in self.rows[table.ordinal()].iter().map_err(failed)? {
                 let (key, stored) = row.map_err(failed)?;
                 let row = codec::decode_owned_row(table, key.value(), stored.value());
-                let row = row.map_err(|what| guard.damaged(what))?;
+                let row = row.map_err(|error| guard.damaged(error.to_string()))?;
                 if rows.last().is_some_and(|(last, _)| *last >= row.0) {
                     let name = table.name();
                     return Err(guard.damaged(format!("table {name} is out of order")));

@@ -1,6 +1,7 @@
 //! `/health`, `/livez` and `/readyz`.
 
-use etched_member::lifecycle::Impairment;
+use etched_apply::error::Error;
+use etched_member::lifecycle::{Impairment, Phase};
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::AlarmType;
 use http::{Response, StatusCode};
@@ -12,6 +13,21 @@ use etched_net::plain::{query_values, text};
 const LIVEZ: &[&str] = &["serializable_read"];
 const READYZ: &[&str] =
     &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
+
+/// Why a check has failed.
+#[derive(Debug, thiserror::Error)]
+enum CheckError {
+    #[error("alarm activated: CORRUPT")]
+    Corrupt,
+    #[error("not supported for learner")]
+    Learner,
+    #[error("the member is not published yet")]
+    Unpublished,
+    #[error("{0}")]
+    Stalled(Phase),
+    #[error("{}", .0.status().1)]
+    Read(Error),
+}
 
 /// Whether `path` is one of `/livez`, `/readyz` or a single check below them.
 pub(super) fn is_check(path: &str) -> bool {
@@ -100,20 +116,20 @@ pub(super) async fn check(member: &MemberState, path: &str, query: Option<&str>)
 }
 
 /// Waits for the member to be published. The metrics port opens before a new member accepts clients.
-async fn check_published(member: &MemberState) -> Result<(), String> {
+async fn check_published(member: &MemberState) -> Result<(), CheckError> {
     let waited =
         tokio::time::timeout(member.config.request_timeout(), member.lifecycle.published());
-    waited.await.map_err(|_| "the member is not published yet".to_owned())
+    waited.await.map_err(|_| CheckError::Unpublished)
 }
 
 /// In etcd, reads hang when writes do. In etched, reads keep working while fsync stalls, so a read alone does not prove
 /// health.
-async fn check_reads_and_writes(member: &MemberState) -> Result<(), String> {
+async fn check_reads_and_writes(member: &MemberState) -> Result<(), CheckError> {
     let phase = member.lifecycle.phase();
     if phase.has(Impairment::Stalled) && member.leader().is_some() {
-        return Err(phase.to_string());
+        return Err(CheckError::Stalled(phase));
     }
-    member.wait_for_raft_thread().await.map_err(|error| error.status().1.to_owned())
+    member.wait_for_raft_thread().await.map_err(CheckError::Read)
 }
 
 fn record(member: &MemberState, endpoint: &str, name: &str, ok: bool) {
@@ -122,16 +138,16 @@ fn record(member: &MemberState, endpoint: &str, name: &str, ok: bool) {
     member.metrics.healthchecks.with_label_values(&[endpoint, name, status]).inc();
 }
 
-async fn run(member: &MemberState, name: &str) -> Result<(), String> {
+async fn run(member: &MemberState, name: &str) -> Result<(), CheckError> {
     match name {
         "data_corruption" if member.cluster().has_alarm(AlarmType::Corrupt) => {
-            Err("alarm activated: CORRUPT".to_owned())
+            Err(CheckError::Corrupt)
         }
         "linearizable_read" => {
             check_reads_and_writes(member).await?;
             check_published(member).await
         }
-        "non_learner" if member.raft.is_learner() => Err("not supported for learner".to_owned()),
+        "non_learner" if member.raft.is_learner() => Err(CheckError::Learner),
         // A serializable read needs only this member, so a response is proof enough.
         _ => Ok(()),
     }

@@ -14,7 +14,7 @@ use crate::http2::spelling;
 pub struct GrpcHeaders<'a> {
     method: &'a Method,
     content_type: &'a [u8],
-    timeout: Result<Option<Duration>, String>,
+    timeout: Result<Option<Duration>, InvalidTimeout>,
     bad_binary: Option<String>,
     encoding: Option<&'a HeaderValue>,
     /// `client-api-version`.
@@ -74,8 +74,7 @@ impl<'a> GrpcHeaders<'a> {
     fn read_timeout(&mut self, value: &HeaderValue) {
         if self.timeout.is_ok() {
             let parsed = parse_timeout(&String::from_utf8_lossy(value.as_bytes()));
-            let malformed = |reason| format!("malformed grpc-timeout: {reason}");
-            self.timeout = parsed.map(Some).map_err(malformed);
+            self.timeout = parsed.map(Some);
         }
     }
 
@@ -106,7 +105,10 @@ impl<'a> GrpcHeaders<'a> {
             return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, status));
         }
         let malformed = |text: &String| Err((StatusCode::BAD_REQUEST, Status::internal(text)));
-        if let Some(text) = self.timeout.as_ref().err().or(self.bad_binary.as_ref()) {
+        if let Err(reason) = &self.timeout {
+            return malformed(&format!("malformed grpc-timeout: {reason}"));
+        }
+        if let Some(text) = &self.bad_binary {
             return malformed(text);
         }
         if needs_host && !self.has_host {
@@ -164,13 +166,26 @@ fn subtype(content_type: &[u8]) -> Option<&[u8]> {
     }
 }
 
+/// Why a `grpc-timeout` value is invalid. Each variant holds the offending text.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum InvalidTimeout {
+    #[error("transport: timeout string is too short: {0:?}")]
+    TooShort(String),
+    #[error("transport: timeout string is too long: {0:?}")]
+    TooLong(String),
+    #[error("transport: timeout unit is not recognized: {0:?}")]
+    UnknownUnit(String),
+    #[error("strconv.ParseUint: parsing {0:?}: invalid syntax")]
+    NotANumber(String),
+}
+
 /// Parses a timeout: up to eight digits and a unit.
-fn parse_timeout(text: &str) -> Result<Duration, String> {
+fn parse_timeout(text: &str) -> Result<Duration, InvalidTimeout> {
     if text.len() < 2 {
-        return Err(format!("transport: timeout string is too short: {text:?}"));
+        return Err(InvalidTimeout::TooShort(text.to_owned()));
     }
     if text.len() > 9 {
-        return Err(format!("transport: timeout string is too long: {text:?}"));
+        return Err(InvalidTimeout::TooLong(text.to_owned()));
     }
     let (digits, unit) = match text.char_indices().next_back() {
         Some((end, 'H')) => (&text[..end], Duration::from_secs(3600)),
@@ -179,12 +194,12 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
         Some((end, 'm')) => (&text[..end], Duration::from_millis(1)),
         Some((end, 'u')) => (&text[..end], Duration::from_micros(1)),
         Some((end, 'n')) => (&text[..end], Duration::from_nanos(1)),
-        _ => return Err(format!("transport: timeout unit is not recognized: {text:?}")),
+        _ => return Err(InvalidTimeout::UnknownUnit(text.to_owned())),
     };
     let digits_only = digits.bytes().all(|byte| byte.is_ascii_digit());
     match digits.parse::<u32>() {
         Ok(count) if digits_only => Ok(unit.saturating_mul(count)),
-        _ => Err(format!("strconv.ParseUint: parsing {digits:?}: invalid syntax")),
+        _ => Err(InvalidTimeout::NotANumber(digits.to_owned())),
     }
 }
 

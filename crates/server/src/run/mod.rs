@@ -295,7 +295,8 @@ pub(crate) fn start_on<D: Disk>(
     };
     let threads = network_threads::limit(&config, budgets.limit);
     memory_limit::report(&config, budgets, memory_limit, threads);
-    let tokens = TokenProvider::new(&config.auth).map_err(StartError::AuthToken)?;
+    let tokens = TokenProvider::new(&config.auth)
+        .map_err(|error| StartError::AuthToken(error.to_string()))?;
     let (storage, etcd_lock) = open_storage(&config, &disk, &Storage::open, received)?;
     limits::defragment(&config, &storage.storage)?;
     // As in etcd, a new member has no data to check.

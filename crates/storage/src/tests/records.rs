@@ -113,11 +113,8 @@ fn a_removal_packs_rows_only_if_that_writes_at_most_a_page_for_each_record() {
 #[test]
 fn a_record_with_flags_of_a_later_format_is_refused() {
     let stored = [&codec::record_crc(at(1), &[8]).to_le_bytes()[..], &[8]].concat();
-    assert!(
-        codec::decode_record(at(1), &stored, &mut Vec::new())
-            .unwrap_err()
-            .contains("unknown flags")
-    );
+    let error = codec::decode_record(at(1), &stored, &mut Vec::new()).unwrap_err();
+    assert_eq!(error.to_string(), "unknown flags of record 1.0");
 }
 
 /// Files in the early formats contain such rows.
