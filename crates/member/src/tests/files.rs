@@ -8,7 +8,7 @@ use etched_datadir::takeover::error::TakeOverError;
 use etched_wal::disk::Disk as _;
 use rustix::io::Errno;
 
-use super::others::damage;
+use super::fake_peers::damage;
 use super::stopped::{OLD_STORE, Stopped};
 use crate::repair::evidence::damage::{Damage, DamageKind};
 use crate::repair::evidence::files::{PeersFile, RepairFiles};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use etched_proto::etcdserverpb::AlarmType;
 
-use super::others::{CLUSTER, assert_has, member, view};
+use super::fake_peers::{CLUSTER, assert_has, member, view};
 use super::running::{Running, caller, pass, with_member};
 use super::stopped::Stopped;
 use crate::repair::evidence::damage::{DataFault, FullDisk};

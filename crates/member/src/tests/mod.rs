@@ -2,14 +2,14 @@
 //!
 //! The disk and the clock are simulated. Repairs of whole clusters are tested in `crates/sim`.
 
-mod comparing;
-mod facts;
+mod captured_log;
+mod fake_peers;
 mod files;
 mod full_disk;
-mod helping;
-mod lines;
+mod hash_checks;
 mod monitoring;
-mod others;
+mod repair_requests;
 mod running;
 mod standby;
 mod stopped;
+mod surveys;

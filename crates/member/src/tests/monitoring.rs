@@ -6,8 +6,8 @@ use std::sync::Arc;
 use etched_cluster::initial::InitialMember;
 use tokio::task::spawn_local;
 
-use super::lines;
-use super::others::{config, history, removal, urls, view};
+use super::captured_log;
+use super::fake_peers::{config, history, removal, urls, view};
 use super::running::{Running, pass, with_config, with_member};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, UNRECORDED_ORIGIN};
 use crate::repair::evidence::protocol::{ClusterView, STATUS};
@@ -145,10 +145,10 @@ fn members_of_another_history_without_a_leader_are_reported_once() {
         member.lose_leader();
         member.others.run(ClusterView { has_leader: false, ..restored(2) });
         member.monitor().await;
-        assert_eq!(lines::take("another history").len(), 1);
+        assert_eq!(captured_log::take("another history").len(), 1);
         member.others.run(member.view(2));
         pass(3000).await;
-        assert!(lines::take("another history").is_empty() && !member.has_stopped());
+        assert!(captured_log::take("another history").is_empty() && !member.has_stopped());
     });
 }
 

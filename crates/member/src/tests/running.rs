@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
-use super::others::{self, Others, config, member};
+use super::fake_peers::{self, Others, config, member};
 use crate::lifecycle::Transition;
 use crate::network_thread;
 use crate::peers::links::client::PeerClient;
@@ -46,7 +46,7 @@ pub(super) fn with_member(flipped: &[Gate], test: impl AsyncFnOnce(&Running) + S
 
 /// Like `with_member`, but with custom settings.
 pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Send) {
-    super::lines::collect();
+    super::captured_log::collect();
     let run = async move || {
         let disk = SimDisk::new();
         let others = Others::default();
@@ -54,7 +54,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         let open = |path: &Path, options| disk.open_store(path, options);
         let begins = InitialCluster {
             member_id: 1,
-            cluster_id: others::CLUSTER,
+            cluster_id: fake_peers::CLUSTER,
             initial_members: vec![member(1)],
             remotes: Vec::new(),
         };
@@ -120,7 +120,7 @@ pub(super) async fn pass(milliseconds: u64) {
 }
 
 pub(super) fn caller(member_id: u64) -> Caller {
-    Caller { cluster_id: others::CLUSTER, member_id }
+    Caller { cluster_id: fake_peers::CLUSTER, member_id }
 }
 
 impl Running {
@@ -174,6 +174,6 @@ impl Running {
 
     /// The view of another member with the same log.
     pub(super) fn view(&self, id: u64) -> ClusterView {
-        ClusterView { history: Some(self.state.history()), ..others::view(id) }
+        ClusterView { history: Some(self.state.history()), ..fake_peers::view(id) }
     }
 }

@@ -8,8 +8,8 @@ use etched_datadir::error::StartError;
 use etched_wal::HardState;
 use etched_wal::disk::Disk as _;
 
-use super::lines;
-use super::others::{CLUSTER, assert_has, damage, history, removal, urls, view};
+use super::captured_log;
+use super::fake_peers::{CLUSTER, assert_has, damage, history, removal, urls, view};
 use super::running::caller;
 use super::stopped::{OLD_STORE, Stopped, mark};
 use crate::raft::interface::lost_entries::LostEntries;
@@ -486,7 +486,11 @@ async fn a_waiting_member_says_why_every_ten_seconds_but_not_during_a_usual_firs
     ] {
         member.patience = Duration::from_secs(seconds);
         member.outcome().await;
-        assert_eq!(lines::take("waiting for the other members").len(), wanted, "{seconds} s");
+        assert_eq!(
+            captured_log::take("waiting for the other members").len(),
+            wanted,
+            "{seconds} s"
+        );
     }
 }
 

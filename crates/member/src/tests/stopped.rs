@@ -17,7 +17,7 @@ use etched_wal::{Entry, HardState, SnapshotMark, Wal};
 use http::Response;
 use prost::Message as _;
 
-use super::others::{CLUSTER, Others, config, damage, history, member, urls};
+use super::fake_peers::{CLUSTER, Others, config, damage, history, member, urls};
 use crate::peers::links::client::PeerClient;
 use crate::repair::evidence::damage::{DamageKind, DataFault};
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
@@ -44,7 +44,7 @@ pub(super) struct Stopped {
 
 impl Stopped {
     pub(super) fn empty(flipped: &[Gate]) -> Self {
-        super::lines::collect();
+        super::captured_log::collect();
         let initial = |id| InitialMember { name: member(id).name, peer_urls: urls(id) };
         let config = Config { initial_cluster: (1..=3).map(initial).collect(), ..config(flipped) };
         let others = Others::default();

@@ -8,7 +8,7 @@ mod hashes;
 mod issues;
 mod keys_only;
 mod model;
-mod parts;
+mod partial_reads;
 mod replay;
 mod requests;
 mod saved;

@@ -1,13 +1,13 @@
 //! Tests of the hub: etcd's behaviour, slow streams, and a model under random interleavings.
 
-mod guards;
+mod etcd_behaviour;
+mod fake_store;
 mod lagging;
 mod model;
-mod past;
+mod permissions;
 mod progress;
-mod rows;
-mod shelved;
 mod slow;
+mod spill;
 mod stress;
 
 use std::ops::Deref;
@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker};
 
 use etched_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use etched_proto::mvccpb;
-use past::{Op, Past};
+use fake_store::{Op, Past};
 use prost::Message;
 
 use super::{Budget, CatchUp, Hub, Limits, RoundOutcome, Stream, WatchCreateError};

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use etched_proto::etcdserverpb::WatchCreateRequest;
 use etched_proto::mvccpb::Event;
 
-use super::past::Change;
+use super::fake_store::Change;
 use super::*;
 use crate::{Access, EventStore, PermissionCheck};
 

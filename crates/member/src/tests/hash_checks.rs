@@ -6,8 +6,8 @@ use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb::{AlarmType, PutRequest};
 use tokio::task::spawn_local;
 
-use super::lines;
-use super::others::assert_has;
+use super::captured_log;
+use super::fake_peers::assert_has;
 use super::running::{Running, caller, pass, with_member};
 use crate::lifecycle::Transition;
 use crate::repair::evidence::damage::{Damage, DamageKind, DataFault};
@@ -247,8 +247,8 @@ fn a_member_of_the_quorum_names_the_one_that_differs() {
         member.compare();
         pass(1000).await;
         member.apply([0, 0], 1).await;
-        assert_eq!(lines::take("different data"), [""; 0]);
+        assert_eq!(captured_log::take("different data"), [""; 0]);
         member.apply([0, 1], 1).await;
-        assert_has(&lines::take("different data").concat(), r#"peer-ids={"3"}"#);
+        assert_has(&captured_log::take("different data").concat(), r#"peer-ids={"3"}"#);
     });
 }

@@ -82,14 +82,14 @@ fn answers_from_the_shelf_and_from_the_disk_equal_those_of_an_outbox() {
         let (mut server, space) = server(2);
         let request = WatchCreateRequest { fragment, ..watch_range("a", "z") };
         let plain = server.hub.open_stream(LIMITS);
-        let shelved = watching(&server, &request);
+        let spilling = watching(&server, &request);
         plain.create(&request).unwrap();
         for keys in [&["a", "b", "c"][..], &["d"], &["e", "f", "g"]] {
             put_large(&mut server, keys);
             server.put("small", "1");
         }
         assert_eq!(space.load(Relaxed), 0);
-        assert!(read_all(&shelved, piece_bytes).unwrap() == drain(&plain));
+        assert!(read_all(&spilling, piece_bytes).unwrap() == drain(&plain));
         assert_eq!(server.hub.counters().pending_events, 0);
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use http::Response;
 
-use super::others::{CLUSTER, Others, assert_has, history, member, removal, urls, view};
+use super::fake_peers::{CLUSTER, Others, assert_has, history, member, removal, urls, view};
 use super::running::{caller, pass};
 use crate::peers::links::client::{CLUSTER_ID, PeerClient};
 use crate::repair::evidence::callers::UnknownPeers;

@@ -7,7 +7,7 @@ use etched_apply::error::Error;
 use serde_json::json;
 use tokio::task::spawn_local;
 
-use super::others::{history, removal, urls, view};
+use super::fake_peers::{history, removal, urls, view};
 use super::running::{Running, SECRET, caller, pass, with_member};
 use crate::lifecycle::Transition;
 use crate::repair::evidence::protocol::{
