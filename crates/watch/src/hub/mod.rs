@@ -370,6 +370,10 @@ impl Inner {
             self.enqueue_unsynced(*id, Cursor { next: *main, ticket: turn });
         }
         self.current = *main;
+        // A catch-up round may have seen a compaction before this revision was notified.
+        if *main < self.compacted {
+            slow.iter().for_each(|id| self.cancel_compacted(*id, wakes));
+        }
         while let Some((id, waker)) = self.revision_waiters.pop_first() {
             let stream = self.streams.get(id).expect("a waiting stream is in the hub");
             stream.outbox.add_wake(waker, wakes);

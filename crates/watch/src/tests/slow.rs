@@ -518,3 +518,23 @@ fn a_round_gives_all_streams_together_no_more_than_its_share() {
         assert_eq!(seen, (start..=last).collect::<Vec<_>>());
     }
 }
+
+#[test]
+fn a_watcher_that_falls_behind_a_compaction_of_the_same_batch_is_canceled() {
+    let mut server = Server::new();
+    let slow = server.open_with(1);
+    slow.create(&watch_key("a")).expect("created");
+    server.put("z", "0");
+    let other = server.open();
+    other.create(&from(2, watch_key("z"))).expect("created");
+    let mut records = server.past.commit(&[Op::Put("a".into(), "1".into())]);
+    records.extend(server.past.commit(&[Op::Put("a".into(), "2".into())]));
+    server.past.compact(4);
+    server.catch_up();
+    server.hub.notify(&records, &*server.past).expect("it is read").wake_all();
+    server.hub.notify_compacted(4).wake_all();
+    let mut seen = lines(&slow);
+    server.catch_up();
+    seen.extend(lines(&slow));
+    assert_eq!(seen, ["0@1 created", "0@0 canceled compacted=4"]);
+}
