@@ -112,74 +112,38 @@ fn malformed() -> DecodeError {
     decode_varint(&mut Bytes::new()).expect_err("nothing holds no varint")
 }
 
-#[derive(Clone, Copy)]
-enum Kind {
-    Txn,
-    Op,
-}
-
 /// The nesting depth of a transaction, counting the outermost one, as far as the bytes can be decoded. Does not
-/// recurse.
+/// recurse into transactions.
+///
+/// It must read at least as far as [`decode_unbounded`], or deeper nesting would escape the limit and overflow the
+/// stack. So both read keys and skip fields with the same functions.
 pub fn depth(body: &[u8]) -> usize {
-    let mut at = 0;
     let mut deepest = 1;
-    let mut open = vec![(body.len(), Kind::Txn)];
-    while let Some(&(end, kind)) = open.last() {
-        if at >= end {
-            open.pop();
+    // The unread bytes of the open messages. Transactions and operations alternate, starting with a transaction.
+    let mut open = vec![body];
+    while let Some(mut rest) = open.pop() {
+        if rest.is_empty() {
             continue;
         }
-        let Some(field) = next_field(&body[..end], at) else { break };
-        let inner = match (kind, field.tag) {
-            (Kind::Txn, 2 | 3) => Some(Kind::Op),
-            (Kind::Op, 4) => Some(Kind::Txn),
-            _ => None,
-        };
-        match inner.filter(|_| field.has_body) {
-            Some(inner) => {
-                open.push((field.end, inner));
-                at = field.start;
-                // The kinds alternate, and the outermost is a transaction.
-                deepest = deepest.max(open.len().div_ceil(2));
-            }
-            None => at = field.end,
+        let is_txn = open.len().is_multiple_of(2);
+        let Ok((tag, wire)) = decode_key(&mut rest) else { break };
+        let can_nest = if is_txn { matches!(tag, SUCCESS | FAILURE) } else { tag == REQUEST_TXN };
+        if can_nest && wire == WireType::LengthDelimited {
+            let Some(inner) = take_slice(&mut rest) else { break };
+            open.extend([rest, inner]);
+            deepest = deepest.max(open.len().div_ceil(2));
+        } else if skip_field(wire, tag, &mut rest, DecodeContext::default()).is_ok() {
+            open.push(rest);
+        } else {
+            break;
         }
     }
     deepest
 }
 
-struct Field {
-    tag: u64,
-    has_body: bool,
-    start: usize,
-    end: usize,
-}
-
-fn next_field(body: &[u8], at: usize) -> Option<Field> {
-    let (key, start) = varint(body, at)?;
-    let (start, length) = match key & 7 {
-        0 => (start, varint(body, start)?.1 - start),
-        1 => (start, 8),
-        2 => {
-            let (length, start) = varint(body, start)?;
-            (start, usize::try_from(length).ok()?)
-        }
-        5 => (start, 4),
-        _ => return None,
-    };
-    let end = start.checked_add(length).filter(|end| *end <= body.len())?;
-    Some(Field { tag: key >> 3, has_body: key & 7 == 2, start, end })
-}
-
-fn varint(body: &[u8], at: usize) -> Option<(u64, usize)> {
-    let mut value = 0;
-    for (place, byte) in body.get(at..)?.iter().take(10).enumerate() {
-        value |= u64::from(byte & 0x7f) << (7 * place);
-        if byte & 0x80 == 0 {
-            return Some((value, at + place + 1));
-        }
-    }
-    None
+fn take_slice<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(decode_varint(rest).ok()?).ok()?;
+    rest.split_off(..length)
 }
 
 #[cfg(test)]
@@ -261,6 +225,20 @@ mod tests {
         }
         assert!(decode(nested(DEPTH_MAX + 1).into()).is_err());
         assert!(decode(nested(20_000).into()).is_err());
+    }
+
+    #[test]
+    fn an_unknown_group_does_not_hide_the_nesting_after_it() {
+        // An empty group in field 15.
+        let group = &b"\x7b\x7c"[..];
+        for levels in [DEPTH_MAX, DEPTH_MAX + 1] {
+            let in_txn = [group, &nested(levels)].concat();
+            let in_op = wrap(SUCCESS, &[group, &wrap(REQUEST_TXN, &nested(levels - 1))].concat());
+            for bytes in [in_txn, in_op] {
+                assert_eq!(depth(&bytes), levels);
+                assert_eq!(decode(bytes.into()).is_ok(), levels == DEPTH_MAX);
+            }
+        }
     }
 
     #[test]
