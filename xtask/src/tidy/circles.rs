@@ -8,12 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::TextFile;
 
-/// The number of known import cycles, by crate.
-const LEFT: [(&str, usize); 1] = [
-    // A group of watchers and the stream that serves it refer to each other: watchers move between them.
-    ("proxy", 1),
-];
-
 /// The layers of `crates/member/src`, from the lowest one. A module imports only from its own layer and from lower ones.
 /// The longest matching path decides.
 const MEMBER_LAYERS: [&str; 4] = [
@@ -27,7 +21,7 @@ const MEMBER_LAYERS: [&str; 4] = [
 /// The modules of a crate by their paths, such as `watch::hub`, with their sources. The root has an empty path.
 type Modules<'f> = BTreeMap<String, &'f str>;
 
-/// Reports crates whose number of import cycles differs from [`LEFT`].
+/// Reports import cycles, and violations of the member's layers.
 pub(super) fn check(files: &[TextFile]) -> Vec<String> {
     let mut crates: BTreeMap<&str, Modules<'_>> = BTreeMap::new();
     for file in files.iter().filter(|file| file.is_rust() && !file.is_test()) {
@@ -68,17 +62,9 @@ fn layer(module: &str) -> Option<usize> {
 
 fn refuse(name: &str, modules: &mut Modules<'_>) -> Option<String> {
     let circles = circles(modules);
-    let left = LEFT.iter().find(|(left, _)| *left == name).map_or(0, |(_, count)| *count);
     let shown: Vec<String> = circles.iter().map(|circle| circle.join(", ")).collect();
-    match circles.len() {
-        count if count > left => {
-            Some(format!("crates/{name}: modules import each other: {}", shown.join("; ")))
-        }
-        count if count < left => {
-            Some(format!("crates/{name}: only {count} import circles are left; say so in tidy"))
-        }
-        _ => None,
-    }
+    (!shown.is_empty())
+        .then(|| format!("crates/{name}: modules import each other: {}", shown.join("; ")))
 }
 
 /// The crate and the module of a file below `crates`.

@@ -16,7 +16,8 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tonic::{Code, Status};
 
-use super::group::{EventSource, Hub, User, Watcher};
+use super::group::{EventSource, User, Watcher};
+use super::hub::Hub;
 use super::own_stream::{OwnStream, next_response};
 use super::progress::PendingProgress;
 use super::refresh::open_stream;
@@ -263,10 +264,7 @@ impl Client {
 
     fn remove_from_group(&self, watcher: &Watcher) {
         match &watcher.group {
-            Some(group) => {
-                group.leave(watcher);
-                self.hub.remove_if_empty(group);
-            }
+            Some(group) => self.hub.leave(group, watcher),
             None => watcher.source.set(EventSource::Cancelled),
         }
     }
@@ -409,7 +407,8 @@ impl Client {
         let mut shared_streams: Vec<Rc<SharedStream>> = Vec::new();
         for watcher in self.watchers.values().filter(|one| one.source.get() == EventSource::Shared)
         {
-            let shared_stream = watcher.group.as_ref().and_then(|group| group.shared_stream());
+            let shared_stream =
+                watcher.group.as_ref().and_then(|group| self.hub.shared_stream(group));
             if let Some(shared_stream) = shared_stream.filter(|shared_stream| {
                 !shared_streams.iter().any(|one| Rc::ptr_eq(one, shared_stream))
             }) {
@@ -478,7 +477,7 @@ impl Client {
 
     fn last_header(&self) -> ResponseHeader {
         let groups = self.watchers.values().filter_map(|watcher| watcher.group.as_ref());
-        let headers = groups.filter_map(|group| Some(group.shared_stream()?.last_header()));
+        let headers = groups.filter_map(|group| Some(self.hub.shared_stream(group)?.last_header()));
         headers.chain([self.last]).max_by_key(|header| header.revision).unwrap_or_default()
     }
 }

@@ -1,9 +1,7 @@
 //! Groups of watchers that want the same events.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,31 +10,11 @@ use http::HeaderValue;
 use tokio::sync::mpsc;
 
 use super::response::{Response, encode_watch_id};
-use super::shared_stream::SharedStream;
-use crate::grpc::metrics::Metrics;
-use crate::grpc::namespace::Namespace;
 use crate::grpc::outlet::ResponseSender;
 use crate::grpc::stream_key::StreamKey;
-use crate::grpc::upstream::Upstream;
 
 /// How long a group waits before it restarts a lost shared watch, because the cause may persist.
 const RESTART_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum number of cached logins. At the limit the cache is cleared, and new streams with older tokens share fewer
-/// watches.
-const LOGINS_MAX: usize = 16_384;
-
-/// All groups.
-pub(in crate::grpc) struct Hub {
-    pub(super) upstream: Rc<Upstream>,
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) namespace: Arc<Namespace>,
-    /// Maximum size of a server's response.
-    pub(super) response_bytes_max: usize,
-    groups: RefCell<HashMap<GroupKey, Rc<Group>>>,
-    shared_streams: RefCell<HashMap<StreamKey, Rc<SharedStream>>>,
-    /// The names of users by their tokens.
-    logins: RefCell<HashMap<Vec<u8>, String>>,
-}
 
 /// The user whose permissions a watcher has. Different users never share a watch, because the server cancels a watch
 /// when its user loses permission.
@@ -98,7 +76,7 @@ enum State {
 }
 
 pub(super) struct Group {
-    scope: GroupKey,
+    pub(super) scope: GroupKey,
     state: Cell<State>,
     /// The group's watchers have received all events before this revision.
     next_revision: Cell<i64>,
@@ -108,110 +86,20 @@ pub(super) struct Group {
     members: RefCell<Vec<Rc<Watcher>>>,
     shared_count: Cell<usize>,
     unshared_count: Cell<usize>,
-    shared_stream: RefCell<Option<Rc<SharedStream>>>,
     /// When the last shared watch was lost.
     lost_at: Cell<Option<Instant>>,
 }
 
-impl Hub {
-    pub(in crate::grpc) fn new(
-        upstream: &Rc<Upstream>,
-        metrics: &Arc<Metrics>,
-        namespace: &Arc<Namespace>,
-        response_bytes_max: usize,
-    ) -> Rc<Self> {
-        Rc::new(Self {
-            upstream: Rc::clone(upstream),
-            metrics: Arc::clone(metrics),
-            namespace: Arc::clone(namespace),
-            response_bytes_max,
-            groups: RefCell::default(),
-            shared_streams: RefCell::default(),
-            logins: RefCell::default(),
-        })
-    }
-
-    /// Records that a server has given `token` to the user `name`.
-    pub(in crate::grpc) fn record_login(&self, token: String, name: String) {
-        let mut logins = self.logins.borrow_mut();
-        if logins.len() >= LOGINS_MAX {
-            logins.clear();
-        }
-        logins.insert(token.into_bytes(), name);
-    }
-
-    pub(super) fn user(&self, rights: &StreamKey) -> User {
-        let Some(token) = &rights.token else { return User::Anonymous };
-        let name = self.logins.borrow().get(token.as_bytes()).cloned();
-        name.map_or_else(|| User::Token(token.clone()), User::Named)
-    }
-
-    /// The group for a new watcher.
-    pub(super) fn group(
-        &self,
-        request: &WatchCreateRequest,
-        rights: &StreamKey,
-        user: &User,
-    ) -> Option<Rc<Group>> {
-        if request.fragment {
-            return None;
-        }
-        let scope = GroupKey {
+impl GroupKey {
+    pub(super) fn new(request: &WatchCreateRequest, rights: &StreamKey, user: &User) -> Self {
+        Self {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
             filters: request.filters.clone(),
             prev_kv: request.prev_kv,
             needs_leader: rights.needs_leader,
             user: user.clone(),
-        };
-        let mut groups = self.groups.borrow_mut();
-        let group = groups.entry(scope.clone()).or_insert_with(|| Rc::new(Group::new(scope)));
-        Some(Rc::clone(group))
-    }
-
-    /// Adds a watcher to its group if it has caught up with the group. Starts a shared watch once a group has two
-    /// watchers.
-    pub(super) fn try_coalesce(self: &Rc<Self>, watcher: &Rc<Watcher>, rights: &StreamKey) {
-        let Some(group) = &watcher.group else { return };
-        match group.state.get() {
-            State::Shared if group.next_revision.get() <= watcher.next_revision.get() => {
-                group.join(watcher)
-            }
-            State::Unshared if group.unshared_count.get() > 1 && group.may_start() => {
-                group.state.set(State::Starting);
-                let shared_stream = self.shared_stream(rights);
-                *group.shared_stream.borrow_mut() = Some(Rc::clone(&shared_stream));
-                shared_stream.start(group);
-            }
-            _ => {}
         }
-    }
-
-    fn shared_stream(self: &Rc<Self>, rights: &StreamKey) -> Rc<SharedStream> {
-        let mut shared_streams = self.shared_streams.borrow_mut();
-        let shared_stream = shared_streams.entry(rights.clone());
-        Rc::clone(
-            shared_stream.or_insert_with(|| SharedStream::new(Rc::clone(self), rights.clone())),
-        )
-    }
-
-    pub(super) fn remove_shared_stream(&self, rights: &StreamKey) {
-        self.shared_streams.borrow_mut().remove(rights);
-    }
-
-    /// Removes the group if it has no watchers.
-    pub(super) fn remove_if_empty(&self, group: &Group) {
-        let mut groups = self.groups.borrow_mut();
-        let is_current = groups.get(&group.scope).is_some_and(|one| std::ptr::eq(&**one, group));
-        if is_current && group.is_empty() {
-            groups.remove(&group.scope);
-        }
-    }
-
-    /// Returns how many server-side watches the groups save.
-    pub(in crate::grpc) fn coalesced_watchers(&self) -> usize {
-        let groups = self.groups.borrow();
-        groups.values().map(|group| group.shared_count.get().saturating_sub(1)).sum()
     }
 }
 
@@ -225,7 +113,6 @@ impl Group {
             members: RefCell::default(),
             shared_count: Cell::new(0),
             unshared_count: Cell::new(0),
-            shared_stream: RefCell::default(),
             lost_at: Cell::new(None),
         }
     }
@@ -235,11 +122,11 @@ impl Group {
         self.unshared_count.set(self.unshared_count.get() + 1);
     }
 
-    /// Removes a cancelled watcher. The shared watch ends when the last watcher leaves.
-    pub(super) fn leave(self: &Rc<Self>, watcher: &Watcher) {
+    /// Removes a cancelled watcher. Returns true if it was the last one.
+    pub(super) fn leave(&self, watcher: &Watcher) -> bool {
         match watcher.source.replace(EventSource::Cancelled) {
             EventSource::Own(_) => self.unshared_count.set(self.unshared_count.get() - 1),
-            EventSource::Cancelled => return,
+            EventSource::Cancelled => return false,
             EventSource::Shared => {
                 self.shared_count.set(self.shared_count.get() - 1);
                 let mut members = self.members.borrow_mut();
@@ -248,17 +135,22 @@ impl Group {
                 }
             }
         }
-        if self.is_empty() {
+        let is_empty = self.shared_count.get() + self.unshared_count.get() == 0;
+        if is_empty {
             self.members.take();
             self.state.set(State::Unshared);
-            if let Some(shared_stream) = self.shared_stream.take() {
-                shared_stream.stop(self);
-            }
         }
+        is_empty
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.shared_count.get() + self.unshared_count.get() == 0
+    /// Returns how many server-side watches this group saves.
+    pub(super) fn saved_watches(&self) -> usize {
+        self.shared_count.get().saturating_sub(1)
+    }
+
+    /// Whether the shared watch is running, and the watcher has caught up with it.
+    pub(super) fn may_join(&self, watcher: &Watcher) -> bool {
+        self.state.get() == State::Shared && self.next_revision.get() <= watcher.next_revision.get()
     }
 
     pub(super) fn join(&self, watcher: &Rc<Watcher>) {
@@ -280,9 +172,21 @@ impl Group {
         let _ = watcher.detached_tx.send(watcher.id);
     }
 
-    /// Returns the stream that carries the group's shared watch, if any.
-    pub(super) fn shared_stream(&self) -> Option<Rc<SharedStream>> {
-        self.shared_stream.borrow().clone()
+    /// Whether a shared watch has been requested, and has not ended since.
+    pub(super) fn has_shared_watch(&self) -> bool {
+        self.state.get() != State::Unshared
+    }
+
+    /// Whether a shared watch should be started now.
+    pub(super) fn may_start(&self) -> bool {
+        !self.has_shared_watch()
+            && self.unshared_count.get() > 1
+            && self.lost_at.get().is_none_or(|lost| lost.elapsed() > RESTART_BACKOFF)
+    }
+
+    /// Records that the shared watch is being requested.
+    pub(super) fn starting(&self) {
+        self.state.set(State::Starting);
     }
 
     /// Builds the create request for the shared watch.
@@ -307,15 +211,10 @@ impl Group {
         self.state.set(State::Shared);
     }
 
-    fn may_start(&self) -> bool {
-        self.lost_at.get().is_none_or(|lost| lost.elapsed() > RESTART_BACKOFF)
-    }
-
     /// Detaches all watchers after the shared watch was lost.
     pub(super) fn dissolve(&self) {
         self.lost_at.set(Some(Instant::now()));
         self.state.set(State::Unshared);
-        *self.shared_stream.borrow_mut() = None;
         for member in self.members.take() {
             if member.source.get() == EventSource::Shared {
                 self.detach(&member);

@@ -18,6 +18,7 @@
 
 mod client;
 mod group;
+mod hub;
 mod own_stream;
 mod progress;
 mod refresh;
@@ -36,7 +37,7 @@ use super::outlet::{Backlog, ResponseSender};
 use crate::grpc::requests::RequestReader;
 use client::Client;
 
-pub(super) use group::Hub;
+pub(super) use hub::Hub;
 
 const PATH: &str = "/etcdserverpb.Watch/Watch";
 

@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 
 use etched_proto::etcdserverpb::watch_request::RequestUnion;
 use etched_proto::etcdserverpb::{
@@ -14,15 +15,26 @@ use etched_proto::etcdserverpb::{
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
 
-use super::group::{Group, Hub};
+use super::group::Group;
 use super::progress::PendingProgress;
 use super::refresh::{Refresh, open_stream, send_progress_request};
 use super::response::{NO_WATCHER, Response};
+use crate::grpc::metrics::Metrics;
+use crate::grpc::namespace::Namespace;
 use crate::grpc::stream_key::StreamKey;
-use crate::grpc::upstream::BidiStream;
+use crate::grpc::upstream::{BidiStream, Upstream};
 
 /// After a response for at least this many clients, the task yields so that they can send it.
 const YIELD_THRESHOLD: usize = 16;
+
+/// The open shared streams, and what their tasks need.
+pub(super) struct SharedStreams {
+    upstream: Rc<Upstream>,
+    metrics: Arc<Metrics>,
+    namespace: Arc<Namespace>,
+    response_bytes_max: usize,
+    open: RefCell<HashMap<StreamKey, Rc<SharedStream>>>,
+}
 
 pub(super) struct SharedStream {
     pending: mpsc::UnboundedSender<PendingRequest>,
@@ -37,11 +49,34 @@ enum PendingRequest {
     Progress(Weak<PendingProgress>),
 }
 
+impl SharedStreams {
+    pub(super) fn new(
+        upstream: &Rc<Upstream>,
+        metrics: &Arc<Metrics>,
+        namespace: &Arc<Namespace>,
+        response_bytes_max: usize,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            upstream: Rc::clone(upstream),
+            metrics: Arc::clone(metrics),
+            namespace: Arc::clone(namespace),
+            response_bytes_max,
+            open: RefCell::default(),
+        })
+    }
+
+    pub(super) fn get_or_open(self: &Rc<Self>, rights: &StreamKey) -> Rc<SharedStream> {
+        let mut open = self.open.borrow_mut();
+        let entry = open.entry(rights.clone());
+        Rc::clone(entry.or_insert_with(|| SharedStream::new(Rc::clone(self), rights.clone())))
+    }
+}
+
 impl SharedStream {
-    pub(super) fn new(hub: Rc<Hub>, rights: StreamKey) -> Rc<Self> {
+    fn new(streams: Rc<SharedStreams>, rights: StreamKey) -> Rc<Self> {
         let (pending, requests) = mpsc::unbounded_channel();
         let shared_stream = Rc::new(Self { pending, last: RefCell::default() });
-        tokio::task::spawn_local(run(Rc::downgrade(&shared_stream), hub, rights, requests));
+        tokio::task::spawn_local(run(Rc::downgrade(&shared_stream), streams, rights, requests));
         shared_stream
     }
 
@@ -68,7 +103,7 @@ impl SharedStream {
 
 /// The watches of a shared stream.
 struct Watches {
-    hub: Rc<Hub>,
+    metrics: Arc<Metrics>,
     stream: BidiStream,
     refresh: Refresh,
     /// The groups, by the ids of their watches.
@@ -82,13 +117,13 @@ struct Watches {
 
 async fn run(
     shared_stream: Weak<SharedStream>,
-    hub: Rc<Hub>,
+    streams: Rc<SharedStreams>,
     rights: StreamKey,
     mut pending: mpsc::UnboundedReceiver<PendingRequest>,
 ) {
-    let stream = open_stream(&hub.upstream, rights.headers()).await;
+    let stream = open_stream(&streams.upstream, rights.headers()).await;
     let mut watches = Watches {
-        hub: Rc::clone(&hub),
+        metrics: Arc::clone(&streams.metrics),
         refresh: Refresh::new(&stream),
         stream,
         groups: HashMap::new(),
@@ -106,13 +141,13 @@ async fn run(
                 }
                 None => break,
             },
-            response = watches.stream.next(hub.response_bytes_max) => response,
+            response = watches.stream.next(streams.response_bytes_max) => response,
             () = watches.refresh.due() => {
                 watches.refresh.request(&mut watches.stream);
                 continue;
             }
         };
-        let read = response.map(|message| Response::parse(message, &hub.namespace));
+        let read = response.map(|message| Response::parse(message, &streams.namespace));
         let Ok(Ok(response)) = read else { break };
         if let Some(shared_stream) = shared_stream.upgrade() {
             *shared_stream.last.borrow_mut() = response.decode_header();
@@ -122,7 +157,7 @@ async fn run(
         }
     }
     // New groups get a new stream.
-    hub.remove_shared_stream(&rights);
+    streams.open.borrow_mut().remove(&rights);
     watches.dissolve(pending).await;
 }
 
@@ -188,7 +223,7 @@ impl Watches {
         }
         let Some(group) = self.groups.get(&response.watch_id) else { return 0 };
         let clients = group.deliver(response);
-        self.hub.metrics.record_coalesced(clients);
+        self.metrics.record_coalesced(clients);
         clients
     }
 
