@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use etched_mvcc::Revision;
+use etched_proto::keys::{UNBOUNDED, prefix_end, prefix_start};
 use etched_proto::leasepb::Lease;
 use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
@@ -32,24 +33,18 @@ impl KeyRange {
     }
 
     pub fn with_prefix(prefix: &[u8]) -> Self {
-        // Increment the last byte below 0xff, and drop the bytes after it.
-        let raised = prefix.iter().rposition(|&byte| byte < u8::MAX);
-        let end = raised.map(|at| {
-            let mut end = prefix[..=at].to_vec();
-            end[at] += 1;
-            end.into()
-        });
+        let end = Some(prefix_end(prefix)).filter(|end| *end != UNBOUNDED);
         Self { start: Bytes::copy_from_slice(prefix), end }
     }
 
     /// The first key that a request can name.
     pub(crate) fn range_start(&self) -> Bytes {
-        if self.start.is_empty() { Bytes::from_static(&[0]) } else { self.start.clone() }
+        prefix_start(&self.start)
     }
 
     /// The end of the range in a request, where one zero byte means all later keys.
     pub(crate) fn range_end(&self) -> Bytes {
-        self.end.clone().unwrap_or(Bytes::from_static(&[0]))
+        self.end.clone().unwrap_or(UNBOUNDED)
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {

@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
+use etched_proto::keys::{UNBOUNDED, prefix_end, prefix_start};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::error::StoreError;
@@ -113,23 +114,6 @@ pub(crate) struct Page {
     pub(crate) next: Option<Key>,
 }
 
-/// Returns the range end for all keys with a prefix. In etcd, a range end of `\0` is unbounded.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
-    let mut end = prefix.to_vec();
-    while let Some(byte) = end.pop() {
-        if byte < u8::MAX {
-            end.push(byte + 1);
-            return end.into();
-        }
-    }
-    Bytes::from_static(&[0])
-}
-
-/// The first key of the range of all keys with a prefix.
-pub(crate) fn prefix_start(prefix: &Bytes) -> Bytes {
-    if prefix.is_empty() { Bytes::from_static(&[0]) } else { prefix.clone() }
-}
-
 /// The directory of a key on the level below `prefix_length` bytes, if it is in one.
 fn directory_of(key: &Bytes, prefix_length: usize, separator: &[u8]) -> Option<Bytes> {
     let rest = key.get(prefix_length..).filter(|_| !separator.is_empty())?;
@@ -217,7 +201,7 @@ impl Child {
         let Key(key) = &self.key;
         if self.is_folder {
             // A directory whose name consists of 0xff is the last one.
-            Some(prefix_end(key)).filter(|end| end[..] != [0])
+            Some(prefix_end(key)).filter(|end| *end != UNBOUNDED)
         } else {
             Some([&key[..], &[0]].concat().into())
         }
@@ -282,14 +266,6 @@ pub(crate) async fn count(store: &Store, counted: &Counted) -> Result<Vec<i64>, 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_range_of_a_prefix_has_all_its_keys() {
-        assert_eq!(&prefix_end(b"/a/")[..], b"/a0");
-        assert_eq!(&prefix_end(b"a\xff\xff")[..], b"b");
-        assert_eq!(&prefix_end(b"\xff")[..], b"\0");
-        assert_eq!(&prefix_end(b"")[..], b"\0");
-    }
 
     #[test]
     fn a_folder_ends_with_the_next_separator() {

@@ -14,12 +14,13 @@ use bytes::Bytes;
 use etched_backup::locks::{has_lock_word, lock_name};
 use etched_client::Channel;
 use etched_proto::etcdserverpb as pb;
+use etched_proto::keys::prefix_end;
 use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::require_leader;
 use crate::error::StoreError;
-use crate::keys::{Key, prefix_end};
+use crate::keys::Key;
 use crate::store::Store;
 
 use pb::range_request::{SortOrder, SortTarget};

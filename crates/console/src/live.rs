@@ -6,6 +6,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use etched_client::Error;
 use etched_proto::etcdserverpb as pb;
+use etched_proto::keys::{prefix_end, prefix_start};
 use etched_proto::mvccpb::event::EventType;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
@@ -14,7 +15,7 @@ use tonic::metadata::MetadataValue;
 
 use crate::cluster::require_leader;
 use crate::error::StoreError;
-use crate::keys::{Key, prefix_end, prefix_start};
+use crate::keys::Key;
 use crate::store::Store;
 
 use pb::watch_request::RequestUnion;

@@ -3,11 +3,12 @@
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb as pb;
+use etched_proto::keys::{prefix_end, prefix_start};
 use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::error::StoreError;
-use crate::keys::{Key, prefix_end, prefix_start};
+use crate::keys::Key;
 use crate::store::Store;
 
 /// The number of keys is chosen so that a page has about this many bytes.

@@ -10,13 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use etched_backup::locks::may_be_lock;
 use etched_proto::etcdserverpb as pb;
+use etched_proto::keys::prefix_start;
 use etched_proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::change::{compare_mod_revision, put_without_txn};
 use crate::cluster::require_leader;
 use crate::error::StoreError;
-use crate::keys::{Key, prefix_start};
+use crate::keys::Key;
 use crate::leases;
 use crate::scan::{Cursor, Scan, next_key};
 use crate::store::Store;

@@ -4,10 +4,11 @@
 //! cluster, so the size is extrapolated from a few values per prefix.
 
 use etched_proto::etcdserverpb as pb;
+use etched_proto::keys::{prefix_end, prefix_start};
 use serde::{Deserialize, Serialize};
 
 use crate::error::StoreError;
-use crate::keys::{Child, Key, Level, children, prefix_end, prefix_start};
+use crate::keys::{Child, Key, Level, children};
 use crate::store::Store;
 
 /// Maximum number of prefixes examined per level.

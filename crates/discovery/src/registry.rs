@@ -9,6 +9,7 @@ use etched_client::{Channel, Client, ClientConfig, Error, Timeouts};
 use etched_cluster::initial::Discovery;
 use etched_datadir::error::StartError;
 use etched_proto::etcdserverpb as pb;
+use etched_proto::keys::prefix_end;
 use etched_tls::TlsInfo;
 use http::header::HeaderValue;
 use tokio::time::{Instant, timeout};
@@ -95,17 +96,10 @@ impl Registry {
 
 impl DiscoveryService for Registry {
     async fn get(&mut self, key: &str, prefix: bool) -> Result<Vec<KeyValue>, ServiceError> {
-        // The prefix ends in a letter, so the end of the range is the prefix with the next letter.
-        let end = prefix.then(|| {
-            let mut end = key.as_bytes().to_vec();
-            if let Some(last) = end.last_mut() {
-                *last += 1;
-            }
-            end
-        });
+        let end = prefix.then(|| prefix_end(key.as_bytes()));
         let request = pb::RangeRequest {
             key: key.to_owned().into(),
-            range_end: end.unwrap_or_default().into(),
+            range_end: end.unwrap_or_default(),
             ..Default::default()
         };
         let range_response = self

@@ -44,6 +44,7 @@ generated!(
 
 pub mod as_go;
 pub mod json;
+pub mod keys;
 pub mod raw;
 pub mod schema;
 pub mod text;

@@ -11,6 +11,7 @@ use etched_proto::etcdserverpb::{
     RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseOp, TxnRequest,
     TxnResponse, WatchCreateRequest, request_op, response_op,
 };
+use etched_proto::keys::prefix_end;
 use etched_proto::mvccpb::{Event, KeyValue};
 use etched_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -255,16 +256,6 @@ impl Namespace {
     }
 }
 
-/// Returns the smallest key greater than all keys with this prefix. If there is none, returns a zero byte, which means
-/// the end of the key space.
-fn prefix_end(prefix: &Bytes) -> Bytes {
-    let kept = prefix.iter().rposition(|byte| *byte != 0xff);
-    let Some(last) = kept else { return Bytes::from_static(b"\0") };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    end.into()
-}
-
 fn require_key(key: &Bytes) -> Result<(), Status> {
     let missing = || Status::invalid_argument("etcdserver: key is not provided");
     if key.is_empty() { Err(missing()) } else { Ok(()) }
@@ -306,8 +297,6 @@ mod tests {
             Namespace::new(prefix).prefix_interval(&mut key, &mut end);
             assert_eq!((&key[..], &end[..]), (expected.0.as_bytes(), expected.1.as_bytes()));
         }
-        assert_eq!(prefix_end(&Bytes::from_static(b"a\xff\xff")), "b");
-        assert_eq!(prefix_end(&Bytes::from_static(b"\xff")), "\0");
     }
 
     #[test]
