@@ -10,6 +10,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use etched_auth_store::Caller;
 use etched_proto::as_go::{self, Malformed};
 use etched_proto::schema::Schema;
+use etched_proto::wire::{malformed, take_body};
 use etched_proto::{etcdserverpb as pb, membershippb, txn};
 use prost::encoding::{
     DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint,
@@ -344,19 +345,6 @@ fn decoded(
     let id = if header.id == 0 { old_id } else { header.id };
     let caller = Caller { username: header.username, revision: header.auth_revision };
     DecodedEntry { id, caller, request, unknown }
-}
-
-/// Returns prost's error for a missing varint, because `DecodeError` cannot be constructed outside prost.
-fn malformed() -> DecodeError {
-    decode_varint(&mut Bytes::new()).expect_err("nothing holds no varint")
-}
-
-pub fn take_body(data: &mut Bytes) -> Result<Bytes, DecodeError> {
-    let length = decode_varint(data)?;
-    if length > data.len() as u64 {
-        return Err(malformed());
-    }
-    Ok(data.split_to(length as usize))
 }
 
 #[cfg(test)]

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use etched_auth_store::Caller;
 use etched_consensus::{Entry, EntryKind};
 use etched_proto::membershippb;
+use etched_proto::wire::take_body;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use serde::Deserialize;
 
-use crate::raft_request::{DecodedEntry, Request, V2_REQUEST, take_body};
+use crate::raft_request::{DecodedEntry, Request, V2_REQUEST};
 
 const ID: u32 = 1;
 const PATH: u32 = 3;

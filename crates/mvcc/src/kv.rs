@@ -4,6 +4,7 @@
 //! or empty ones.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use crate::record::{RawRecord, Record, RecordsError, Revision};
 
@@ -31,7 +32,7 @@ impl<'a> Kv<'a> {
         let mut kv = Self::default();
         while let Some((&tag, tail)) = rest.split_first() {
             rest = tail;
-            let number = take_varint(&mut rest)?;
+            let number = decode_varint(&mut rest).ok()?;
             match tag {
                 KEY => kv.key = take(&mut rest, number)?,
                 CREATE_REVISION => kv.create_revision = number as i64,
@@ -148,26 +149,21 @@ pub(crate) fn tombstone(key: &[u8]) -> Record {
 
 /// Bytes of a field `kvs` whose content has `len` bytes.
 pub(crate) fn field_len(len: usize) -> usize {
-    1 + varint_len(len as u64) + len
-}
-
-pub(crate) fn varint_len(value: u64) -> usize {
-    let bits = u64::BITS - (value | 1).leading_zeros();
-    bits.div_ceil(7) as usize
+    1 + encoded_len_varint(len as u64) + len
 }
 
 fn bytes_len(bytes: &[u8]) -> usize {
-    if bytes.is_empty() { 0 } else { 1 + varint_len(bytes.len() as u64) + bytes.len() }
+    if bytes.is_empty() { 0 } else { 1 + encoded_len_varint(bytes.len() as u64) + bytes.len() }
 }
 
 fn number_len(number: i64) -> usize {
-    if number == 0 { 0 } else { 1 + varint_len(number as u64) }
+    if number == 0 { 0 } else { 1 + encoded_len_varint(number as u64) }
 }
 
 fn put_bytes(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
     if !bytes.is_empty() {
         out.put_u8(tag);
-        put_varint(out, bytes.len() as u64);
+        encode_varint(bytes.len() as u64, out);
         out.put_slice(bytes);
     }
 }
@@ -175,28 +171,8 @@ fn put_bytes(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
 fn put_number(out: &mut BytesMut, tag: u8, number: i64) {
     if number != 0 {
         out.put_u8(tag);
-        put_varint(out, number as u64);
+        encode_varint(number as u64, out);
     }
-}
-
-fn put_varint(out: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
-}
-
-fn take_varint(rest: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for (nth, &byte) in rest.iter().enumerate().take(10) {
-        value |= u64::from(byte & 0x7f) << (7 * nth);
-        if byte < 0x80 {
-            *rest = &rest[nth + 1..];
-            return Some(value);
-        }
-    }
-    None
 }
 
 fn take<'a>(rest: &mut &'a [u8], len: u64) -> Option<&'a [u8]> {

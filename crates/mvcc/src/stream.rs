@@ -5,10 +5,11 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_proto::etcdserverpb::RangeRequest;
 use etched_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use prost::encoding::encoded_len_varint;
 
 use crate::error::Error;
 use crate::index::Tree;
-use crate::kv::{Kv, field_len, varint_len};
+use crate::kv::{Kv, field_len};
 use crate::large::{RecordSlot, copy_records, field_header};
 use crate::limit;
 use crate::pins::RevisionPin;
@@ -221,6 +222,6 @@ fn chunk_from_kvs(kvs: Vec<Bytes>, prefix: usize) -> Result<(Chunk, Bytes), Erro
 
 /// Bytes of the message without its keys, as etcd measures it: a header with revision, more, count.
 fn response_overhead(revision: i64, counted: usize) -> usize {
-    let header = 1 + varint_len(revision as u64);
-    (1 + 1 + header) + 2 + (1 + varint_len(counted as u64))
+    let header = 1 + encoded_len_varint(revision as u64);
+    (1 + 1 + header) + 2 + (1 + encoded_len_varint(counted as u64))
 }

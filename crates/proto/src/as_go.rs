@@ -13,6 +13,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use prost::encoding::decode_varint;
 
 use crate::schema::{Field, Kind, MessageId, Schema};
 
@@ -188,18 +189,11 @@ fn delimited(body: &[u8], at: usize) -> Result<(usize, usize), Malformed> {
     Ok((start, start + length as usize))
 }
 
+/// Returns the varint at an offset, and the offset after it. Go and prost accept the same varints.
 fn varint(body: &[u8], at: usize) -> Result<(u64, usize), Malformed> {
-    let mut value = 0;
-    for (place, byte) in body[at..].iter().take(10).enumerate() {
-        if place == 9 && *byte > 1 {
-            return Err(Malformed::Wire);
-        }
-        value |= u64::from(byte & 0x7f) << (7 * place);
-        if byte & 0x80 == 0 {
-            return Ok((value, at + place + 1));
-        }
-    }
-    Err(Malformed::Wire)
+    let mut rest = &body[at..];
+    let value = decode_varint(&mut rest).map_err(|_| Malformed::Wire)?;
+    Ok((value, body.len() - rest.len()))
 }
 
 #[cfg(test)]

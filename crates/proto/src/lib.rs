@@ -49,3 +49,4 @@ pub mod raw;
 pub mod schema;
 pub mod text;
 pub mod txn;
+pub mod wire;

@@ -6,13 +6,14 @@
 //! deeper than [`DEPTH_MAX`], and the caller of [`decode_unbounded`] must provide a large stack.
 
 use bytes::{Buf, Bytes};
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use prost::{DecodeError, Message};
 
 use crate::etcdserverpb::request_op::Request;
 use crate::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
+use crate::wire::{malformed, take_body, take_slice};
 
 /// The deepest nesting of transactions that fits on the stack of any thread. The outermost transaction counts.
 pub const DEPTH_MAX: usize = 256;
@@ -49,14 +50,10 @@ fn merge(txn: &mut TxnRequest, body: &mut Bytes) -> Result<(), DecodeError> {
         let (tag, wire) = decode_key(body)?;
         match (tag, wire) {
             (COMPARE, WireType::LengthDelimited) => {
-                txn.compare.push(Compare::decode(take_length_delimited(body)?)?);
+                txn.compare.push(Compare::decode(take_body(body)?)?);
             }
-            (SUCCESS, WireType::LengthDelimited) => {
-                txn.success.push(decode_op(take_length_delimited(body)?)?)
-            }
-            (FAILURE, WireType::LengthDelimited) => {
-                txn.failure.push(decode_op(take_length_delimited(body)?)?)
-            }
+            (SUCCESS, WireType::LengthDelimited) => txn.success.push(decode_op(take_body(body)?)?),
+            (FAILURE, WireType::LengthDelimited) => txn.failure.push(decode_op(take_body(body)?)?),
             (COMPARE..=FAILURE, _) => return Err(malformed()),
             _ => skip_field(wire, tag, body, DecodeContext::default())?,
         }
@@ -72,7 +69,7 @@ fn decode_op(mut body: Bytes) -> Result<RequestOp, DecodeError> {
         let (tag, wire) = decode_key(&mut body)?;
         match (tag, wire) {
             (REQUEST_RANGE..=REQUEST_TXN, WireType::LengthDelimited) => {
-                let mut part = take_length_delimited(&mut body)?;
+                let mut part = take_body(&mut body)?;
                 match (&mut op.request, tag) {
                     (Some(Request::RequestRange(range)), REQUEST_RANGE) => range.merge(part)?,
                     (Some(Request::RequestPut(put)), REQUEST_PUT) => put.merge(part)?,
@@ -99,19 +96,6 @@ fn decode_request(tag: u32, part: Bytes) -> Result<Request, DecodeError> {
     })
 }
 
-fn take_length_delimited(body: &mut Bytes) -> Result<Bytes, DecodeError> {
-    let length = decode_varint(body)?;
-    if length > body.len() as u64 {
-        return Err(malformed());
-    }
-    Ok(body.split_to(length as usize))
-}
-
-/// Only prost can construct its errors, so this provokes one by decoding a varint from an empty buffer.
-fn malformed() -> DecodeError {
-    decode_varint(&mut Bytes::new()).expect_err("nothing holds no varint")
-}
-
 /// The nesting depth of a transaction, counting the outermost one, as far as the bytes can be decoded. Does not
 /// recurse into transactions.
 ///
@@ -129,7 +113,7 @@ pub fn depth(body: &[u8]) -> usize {
         let Ok((tag, wire)) = decode_key(&mut rest) else { break };
         let can_nest = if is_txn { matches!(tag, SUCCESS | FAILURE) } else { tag == REQUEST_TXN };
         if can_nest && wire == WireType::LengthDelimited {
-            let Some(inner) = take_slice(&mut rest) else { break };
+            let Ok(inner) = take_slice(&mut rest) else { break };
             open.extend([rest, inner]);
             deepest = deepest.max(open.len().div_ceil(2));
         } else if skip_field(wire, tag, &mut rest, DecodeContext::default()).is_ok() {
@@ -139,11 +123,6 @@ pub fn depth(body: &[u8]) -> usize {
         }
     }
     deepest
-}
-
-fn take_slice<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(decode_varint(rest).ok()?).ok()?;
-    rest.split_off(..length)
 }
 
 #[cfg(test)]

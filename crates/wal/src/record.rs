@@ -16,6 +16,7 @@
 use bytes::Bytes;
 use etched_proto::walpb;
 use prost::Message as _;
+use prost::encoding::decode_varint;
 
 use crate::{Damage, Entry, EntryKind, HardState, SnapshotMark};
 
@@ -212,21 +213,9 @@ impl FieldReader<'_> {
         if first != tag {
             return None;
         }
-        let mut value = 0;
-        for shift in (0..64).step_by(7) {
-            let (&byte, tail) = rest.split_first()?;
-            rest = tail;
-            let part = u64::from(byte & 0x7f);
-            if part << shift >> shift != part {
-                return None;
-            }
-            value |= part << shift;
-            if byte < 0x80 {
-                self.0 = rest;
-                return Some(value);
-            }
-        }
-        None
+        let value = decode_varint(&mut rest).ok()?;
+        self.0 = rest;
+        Some(value)
     }
 }
 

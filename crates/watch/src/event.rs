@@ -5,6 +5,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_mvcc::{Record, RecordsError, Revision};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::EventStore;
 
@@ -80,7 +81,7 @@ impl<'a> Event<'a> {
 /// The key of an encoded `mvccpb.KeyValue`: its first field.
 pub(super) fn record_key(record: &[u8]) -> &[u8] {
     let mut rest = record;
-    let key = (take_byte(&mut rest) == Some(KV_KEY)).then(|| take_varint(&mut rest)).flatten();
+    let key = (rest.split_off_first() == Some(&KV_KEY)).then(|| take_varint(&mut rest)).flatten();
     key.and_then(|len| rest.get(..usize::try_from(len).ok()?))
         .expect("a record begins with its key")
 }
@@ -92,7 +93,7 @@ fn is_create(record: &Record) -> bool {
     }
     let mut rest = &record.bytes[record_key_end(&record.bytes)..];
     let mut create = 0;
-    while let Some(tag) = take_byte(&mut rest) {
+    while let Some(&tag) = rest.split_off_first() {
         match tag {
             KV_CREATE_REVISION => create = take_varint(&mut rest).unwrap_or(0),
             KV_MOD_REVISION => return take_varint(&mut rest) == Some(create),
@@ -113,7 +114,7 @@ fn encode(revision: Revision, record: &Record, prev: Option<&[u8]>) -> Bytes {
         out.put_slice(&[EVENT_TYPE, DELETE]);
         let mut kv = BytesMut::from(&record.bytes[..record_key_end(&record.bytes)]);
         kv.put_u8(KV_MOD_REVISION);
-        put_varint(&mut kv, revision.main as u64);
+        encode_varint(revision.main as u64, &mut kv);
         put_message(&mut out, EVENT_KV, &kv);
     } else {
         put_message(&mut out, EVENT_KV, &record.bytes);
@@ -134,7 +135,7 @@ fn encoded_len(record: &Record, prev: Option<&[u8]>) -> usize {
 
 fn put_message(out: &mut BytesMut, tag: u8, body: &[u8]) {
     out.put_u8(tag);
-    put_varint(out, body.len() as u64);
+    encode_varint(body.len() as u64, out);
     out.put_slice(body);
 }
 
@@ -146,37 +147,14 @@ pub(super) const fn field_len(event: &Bytes) -> usize {
 /// Writes the bytes that come before an event in a `WatchResponse`.
 pub(super) fn put_field_header(event: &Bytes, out: &mut impl BufMut) {
     out.put_u8(RESPONSE_EVENTS);
-    put_varint(out, event.len() as u64);
-}
-
-fn put_varint(out: &mut impl BufMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
+    encode_varint(event.len() as u64, out);
 }
 
 /// How many bytes a length takes as a varint.
 const fn varint_len(value: usize) -> usize {
-    let bits = usize::BITS - (value | 1).leading_zeros();
-    bits.div_ceil(7) as usize
-}
-
-fn take_byte(rest: &mut &[u8]) -> Option<u8> {
-    let (first, tail) = rest.split_first()?;
-    *rest = tail;
-    Some(*first)
+    encoded_len_varint(value as u64)
 }
 
 fn take_varint(rest: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let byte = take_byte(rest)?;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
+    decode_varint(rest).ok()
 }

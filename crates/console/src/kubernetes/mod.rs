@@ -9,18 +9,17 @@
 mod kinds;
 #[cfg(test)]
 mod tests;
-mod wire;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use etched_proto::wire::{WireValue, fields};
 use jiff::Timestamp;
 
 use crate::tree::{DEPTH_MAX, Tree};
 use kinds::{Field, KINDS, Omit, Shape};
-use wire::{WireValue, fields};
 
 /// The first bytes of objects that are stored as protobuf.
 const PREFIX: &[u8] = b"k8s\0";

@@ -4,10 +4,11 @@
 //! this). So a large message can be pushed in chunks, and only its one incomplete field is buffered.
 
 use bytes::Buf;
-use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::encoding::decode_varint;
 
 use super::{NESTING_MAX, base64};
 use crate::schema::{Field, Kind, MessageId, Schema};
+use crate::wire::{FieldError, WireValue, take_field};
 
 /// Which characters of strings are escaped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,7 +92,7 @@ struct ObjectWriter {
     list: Option<u32>,
 }
 
-/// The value of a field as it is on the wire.
+/// A value of one of the two wire types that etcd's messages use.
 pub(crate) enum FieldValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
@@ -230,25 +231,19 @@ pub(crate) type NextField<'a> = (u32, Option<FieldValue<'a>>, &'a [u8]);
 pub(crate) fn next_field(wire: &[u8]) -> Result<Option<NextField<'_>>, Malformed> {
     /// Maximum size of a field's key and length prefix.
     const HEAD_MAX: usize = 20;
-    let incomplete = |rest: &[u8]| if rest.len() < HEAD_MAX { Ok(None) } else { Err(Malformed) };
     let mut rest = wire;
-    let Ok((number, kind)) = decode_key(&mut rest) else { return incomplete(wire) };
-    let fixed = match kind {
-        WireType::Varint => {
-            let Ok(value) = decode_varint(&mut rest) else { return incomplete(wire) };
-            return Ok(Some((number, Some(FieldValue::Number(value)), rest)));
-        }
-        WireType::LengthDelimited => {
-            let Ok(length) = decode_varint(&mut rest) else { return incomplete(wire) };
-            let length = usize::try_from(length).map_err(|_| Malformed)?;
-            let Some((value, rest)) = rest.split_at_checked(length) else { return Ok(None) };
-            return Ok(Some((number, Some(FieldValue::Bytes(value)), rest)));
-        }
-        WireType::SixtyFourBit => 8,
-        WireType::ThirtyTwoBit => 4,
-        WireType::StartGroup | WireType::EndGroup => return Err(Malformed),
+    let (number, value) = match take_field(&mut rest) {
+        Ok(field) => field,
+        Err(FieldError::Truncated) => return Ok(None),
+        Err(FieldError::Varint) if wire.len() < HEAD_MAX => return Ok(None),
+        Err(FieldError::Varint | FieldError::Group) => return Err(Malformed),
     };
-    Ok(rest.get(fixed..).map(|rest| (number, None, rest)))
+    let value = match value {
+        WireValue::Varint(number) => Some(FieldValue::Number(number)),
+        WireValue::Bytes(bytes) => Some(FieldValue::Bytes(bytes)),
+        WireValue::Fixed64(_) | WireValue::Fixed32(_) => None,
+    };
+    Ok(Some((number, value, rest)))
 }
 
 /// Appends a JSON string.

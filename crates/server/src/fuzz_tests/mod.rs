@@ -41,7 +41,10 @@ fn theirs_to_apply(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
     while !fields.is_empty() {
         match decode_key(&mut fields).expect("prost wrote it") {
             (tag, WireType::LengthDelimited) => {
-                found.insert(tag, raft_request::take_body(&mut fields).expect("prost wrote it"));
+                found.insert(
+                    tag,
+                    etched_proto::wire::take_body(&mut fields).expect("prost wrote it"),
+                );
             }
             (_, _) => drop(decode_varint(&mut fields)),
         }

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use etched_proto::etcdserverpb::{ResponseHeader, WatchResponse};
+use etched_proto::wire::take_body;
 use prost::Message as _;
 use prost::encoding::{
     DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint, skip_field,
@@ -78,10 +79,10 @@ impl Response {
                     response.fragment = decode_varint(&mut buf).ok()? > 0;
                 }
                 (HEADER, WireType::LengthDelimited) => {
-                    response.header = take_length_delimited(&mut buf)?
+                    response.header = take_body(&mut buf).ok()?
                 }
                 (EVENTS, WireType::LengthDelimited) => {
-                    let event = take_length_delimited(&mut buf)?;
+                    let event = take_body(&mut buf).ok()?;
                     if response.events.is_none() {
                         let first = revision(event.clone())?;
                         response.events = Some((first, first));
@@ -138,15 +139,9 @@ pub(super) fn encode_watch_id(watch_id: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// Reads a length-delimited field, such as a nested message or a string.
-fn take_length_delimited(from: &mut Bytes) -> Option<Bytes> {
-    let length = usize::try_from(decode_varint(from).ok()?).ok()?;
-    (length <= from.len()).then(|| from.split_to(length))
-}
-
 /// The revision of an event.
 fn revision(event: Bytes) -> Option<i64> {
-    let kv = field(event, KV, WireType::LengthDelimited, take_length_delimited)??;
+    let kv = field(event, KV, WireType::LengthDelimited, take_body)?.ok()?;
     Some(field(kv, MOD_REVISION, WireType::Varint, |from| decode_varint(from).ok())?? as i64)
 }
 
