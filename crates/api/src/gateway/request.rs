@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use etched_proto::json::{self, Scanner};
 use etched_proto::schema::MessageId;
 use http_body::Body as _;
@@ -15,7 +15,7 @@ use crate::http::request_body::HttpRequestBody;
 use crate::state::Api;
 use crate::state::memory::SMALL_BYTES;
 use crate::v3rpc::call::intake::RequestMemory;
-use etched_net::grpc::{self, ChunkSource, PREFIX_LEN, ReceiveProgress};
+use etched_net::grpc::{self, ChunkSource, ReceiveProgress};
 use etched_net::origin::CallContext;
 
 /// A JSON value may be this many times as long as the largest message. Base64 needs a third more, and the rest is for
@@ -64,7 +64,7 @@ pub(super) async fn read_unary(
         })
         .await?;
     }
-    Ok((Box::pin(Once(Some(framed(&wire)))), intake))
+    Ok((Box::pin(Once(Some(grpc::with_prefix(&wire)))), intake))
 }
 
 /// Returns a stream of the call's messages. As in etcd, the first invalid message ends the stream.
@@ -75,14 +75,6 @@ pub(super) fn read_stream(
     message: MessageId,
 ) -> Pin<Box<dyn ChunkSource>> {
     Box::pin(MessageStream { texts: Some(JsonSplitter::new(api, origin, body, false)), message })
-}
-
-fn framed(wire: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(PREFIX_LEN + wire.len());
-    out.put_u8(0);
-    out.put_u32(wire.len() as u32);
-    out.put_slice(wire);
-    out.freeze()
 }
 
 struct Once(Option<Bytes>);
@@ -115,7 +107,7 @@ impl ChunkSource for MessageStream {
             None => return Poll::Ready(None),
         };
         Poll::Ready(match wire {
-            Ok(wire) => Some(Ok(framed(&wire))),
+            Ok(wire) => Some(Ok(grpc::with_prefix(&wire))),
             Err(failure) => {
                 if let Some(texts) = self.texts.take() {
                     texts.body.drain_in_background();

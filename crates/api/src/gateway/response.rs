@@ -12,7 +12,7 @@ use http_body::Body as _;
 use tonic::Status;
 
 use super::error;
-use etched_net::grpc::{Body, ChunkSource, PREFIX_LEN};
+use etched_net::grpc::{Body, ChunkSource, PREFIX_LEN, Prefix, split_message};
 
 /// Converts the response of a unary method.
 ///
@@ -25,10 +25,8 @@ pub(super) async fn unary(
     let mut messages = Messages::new(response);
     let first = std::future::poll_fn(|cx| messages.poll_data(cx)).await?;
     let mut first = first.ok_or_else(|| Status::internal("etched: an answer without a message"))?;
-    if first.len() < PREFIX_LEN {
-        return Err(malformed(Malformed));
-    }
-    let left = message_len(&first).checked_sub(first.len() - PREFIX_LEN);
+    let prefix = Prefix::parse(&first).ok_or_else(|| malformed(Malformed))?;
+    let left = prefix.length.checked_sub(first.len() - PREFIX_LEN);
     let left = left.ok_or_else(|| malformed(Malformed))?;
     first.advance(PREFIX_LEN);
     let mut encoder = Encoder::new(message, Escape::Plain);
@@ -93,11 +91,6 @@ fn error_line(status: &Status) -> Bytes {
 
 fn malformed(_: Malformed) -> Status {
     Status::internal("etched: the answer is no message of its type")
-}
-
-/// Length of the message that begins with this prefix.
-fn message_len(first: &[u8]) -> usize {
-    (&first[1..PREFIX_LEN]).get_u32() as usize
 }
 
 /// The data of a gRPC response, and its status.
@@ -192,7 +185,7 @@ impl Lines {
     /// some clients treat each chunk as a message.
     fn poll_line(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
-            if let Some(message) = self.take_message() {
+            if let Some(message) = split_message(&mut self.rest) {
                 return Poll::Ready(self.line(&message).map(Some).map_err(malformed));
             }
             let Some(data) = ready!(self.messages.poll_data(cx))? else {
@@ -200,16 +193,6 @@ impl Lines {
             };
             self.rest.extend_from_slice(&data);
         }
-    }
-
-    /// Takes out a message, if it is complete.
-    fn take_message(&mut self) -> Option<BytesMut> {
-        if self.rest.len() < PREFIX_LEN || self.rest.len() - PREFIX_LEN < message_len(&self.rest) {
-            return None;
-        }
-        let length = message_len(&self.rest);
-        self.rest.advance(PREFIX_LEN);
-        Some(self.rest.split_to(length))
     }
 
     fn line(&self, message: &[u8]) -> Result<Bytes, Malformed> {

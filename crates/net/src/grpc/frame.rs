@@ -10,10 +10,8 @@ use flate2::read::GzDecoder;
 use tokio::task::coop::cooperative;
 use tonic::Status;
 
+use super::prefix::{PREFIX_LEN, Prefix};
 use super::{ChunkSource, Encoding, GrpcRequestBody};
-
-/// Length of the prefix that precedes each message.
-pub const PREFIX_LEN: usize = 5;
 
 /// The highest compression ratio that gzip can reach.
 const GZIP_RATIO_MAX: usize = 1032;
@@ -102,7 +100,7 @@ impl Framed {
 
 /// Returns the length that the prefix declares, plus the length of the prefix.
 fn declared_len(first: &[u8]) -> usize {
-    PREFIX_LEN + (&first[1..PREFIX_LEN]).get_u32() as usize
+    PREFIX_LEN + Prefix::parse(first).expect("the first chunk has the whole prefix").length
 }
 
 impl From<Bytes> for Framed {
@@ -264,8 +262,7 @@ impl MessageReader {
         poll_capacity: impl FnOnce(ReceiveProgress) -> Poll<Result<(), Status>>,
     ) -> Poll<Result<Option<Bytes>, Status>> {
         let waiting = if self.buffer.is_empty() { &self.chunk[..] } else { &self.buffer[..] };
-        if let Some((&[flag, ref length @ ..], _)) = waiting.split_first_chunk::<PREFIX_LEN>() {
-            let length = u32::from_be_bytes(*length) as usize;
+        if let Some(Prefix { flag, length }) = Prefix::parse(waiting) {
             if length > self.limit {
                 return Poll::Ready(Err(too_large(length, self.limit)));
             }

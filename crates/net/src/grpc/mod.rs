@@ -9,6 +9,7 @@ mod frame;
 mod headers;
 mod method;
 mod metrics;
+mod prefix;
 mod request_body;
 mod stream;
 
@@ -16,12 +17,12 @@ pub use body::{Body, ChunkSource};
 use encoding::start_headers;
 pub use encoding::{Encoding, deadline_exceeded, trailers};
 pub use frame::{
-    Framed, GzipMessage, MessageReader, PREFIX_LEN, ReceiveProgress, frame, gzip, push_frame,
-    too_large,
+    Framed, GzipMessage, MessageReader, ReceiveProgress, frame, gzip, push_frame, too_large,
 };
 pub use headers::{GrpcHeaders, find_invalid_base64, format_timeout};
 pub use method::{METHODS, Method, MethodKind};
 pub use metrics::MethodCounters;
+pub use prefix::{MessagePosition, PREFIX_LEN, Prefix, split_message, with_prefix};
 pub use request_body::GrpcRequestBody;
 pub use stream::{gzip_chunk, stream};
 

@@ -13,7 +13,7 @@ use http_body::Body as _;
 use tonic::Code;
 
 use super::body::BodyReceiver;
-use crate::grpc::{Body, PREFIX_LEN};
+use crate::grpc::{Body, MessagePosition};
 
 /// A response with this extension is not sent. Its stream is reset with REFUSED_STREAM instead.
 #[derive(Debug, Clone, Copy)]
@@ -177,66 +177,9 @@ fn reset_reason(trailers: &HeaderMap) -> Reason {
     }
 }
 
-/// The position in a stream of messages.
-#[derive(Debug, Default)]
-pub struct MessagePosition {
-    /// The received part of the next message's prefix.
-    prefix: [u8; PREFIX_LEN],
-    prefix_len: usize,
-    /// Remaining bytes of the current message.
-    remaining: usize,
-}
-
-impl MessagePosition {
-    pub fn is_at_boundary(&self) -> bool {
-        self.prefix_len == 0 && self.remaining == 0
-    }
-
-    /// Returns the number of messages that begin in `data`.
-    pub fn advance(&mut self, mut data: &[u8]) -> u64 {
-        let mut messages = 0;
-        while !data.is_empty() {
-            if self.remaining > 0 {
-                let count = self.remaining.min(data.len());
-                self.remaining -= count;
-                data = &data[count..];
-                continue;
-            }
-            let count = (PREFIX_LEN - self.prefix_len).min(data.len());
-            self.prefix[self.prefix_len..][..count].copy_from_slice(&data[..count]);
-            self.prefix_len += count;
-            data = &data[count..];
-            if self.prefix_len == PREFIX_LEN {
-                let [_, length @ ..] = self.prefix;
-                self.prefix_len = 0;
-                self.remaining = u32::from_be_bytes(length) as usize;
-                messages += 1;
-            }
-        }
-        messages
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_answer_may_end_between_messages_only() {
-        let is_between = |parts: &[&[u8]]| {
-            let mut position = MessagePosition::default();
-            for part in parts {
-                position.advance(part);
-            }
-            position.is_at_boundary()
-        };
-        assert!(is_between(&[]));
-        assert!(is_between(&[b"\0\0\0\0\0"]));
-        assert!(is_between(&[b"\0\0\0\0\x02ab\0\0\0", b"\0\x01", b"c"]));
-        assert!(!is_between(&[b"\0"]));
-        assert!(!is_between(&[b"\0\0\0\0\x02a"]));
-        assert!(!is_between(&[b"\0\0\0\0\0\0\0", b"\0\0\x01"]));
-    }
 
     #[test]
     fn a_client_whose_time_is_over_is_told_so() {

@@ -51,7 +51,7 @@ use tokio::time::Instant;
 use crate::grpc::Body;
 
 pub use body::RequestBody;
-pub use exchange::{MessagePosition, RefusedStream};
+pub use exchange::RefusedStream;
 pub use filter::PREFACE;
 pub use first_request::first_request;
 use hpack::HEADERS_BYTES_MAX;

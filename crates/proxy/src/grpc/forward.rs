@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use etched_net::grpc::{ChunkSource, Method, MethodCounters, PREFIX_LEN, too_large};
+use etched_net::grpc::{ChunkSource, MessagePosition, Method, MethodCounters, too_large};
 use tonic::{Code, Status};
 
 use super::message_log::MessageLog;
@@ -74,8 +74,7 @@ impl Drop for CallGuard {
 
 impl ForwardedBody {
     pub(super) fn new(received: UpstreamResponse, limit: usize, count: CallGuard) -> Self {
-        let boundaries =
-            MessageBoundaries { limit, prefix: [0; PREFIX_LEN], prefix_len: 0, remaining: 0 };
+        let boundaries = MessageBoundaries { limit, position: MessagePosition::default() };
         Self { received, boundaries, count }
     }
 }
@@ -104,14 +103,10 @@ impl ChunkSource for ForwardedBody {
     }
 }
 
-/// Tracks message boundaries in a byte stream.
+/// Counts the messages in a byte stream, and limits their size.
 struct MessageBoundaries {
     limit: usize,
-    /// The received part of the next message's prefix.
-    prefix: [u8; PREFIX_LEN],
-    prefix_len: usize,
-    /// Remaining bytes of the current message.
-    remaining: usize,
+    position: MessagePosition,
 }
 
 impl MessageBoundaries {
@@ -121,23 +116,11 @@ impl MessageBoundaries {
     /// A message exceeds the size limit.
     fn advance(&mut self, mut data: &[u8]) -> Result<u64, Status> {
         let mut messages = 0;
-        while !data.is_empty() {
-            let skipped = self.remaining.min(data.len());
-            self.remaining -= skipped;
-            data = &data[skipped..];
-            let count = (PREFIX_LEN - self.prefix_len).min(data.len());
-            self.prefix[self.prefix_len..][..count].copy_from_slice(&data[..count]);
-            self.prefix_len += count;
-            data = &data[count..];
-            if self.prefix_len == PREFIX_LEN {
-                let [_, length @ ..] = self.prefix;
-                self.prefix_len = 0;
-                self.remaining = u32::from_be_bytes(length) as usize;
-                messages += 1;
-                if self.remaining > self.limit {
-                    return Err(too_large(self.remaining, self.limit));
-                }
+        while let Some(prefix) = self.position.next_prefix(&mut data) {
+            if prefix.length > self.limit {
+                return Err(too_large(prefix.length, self.limit));
             }
+            messages += 1;
         }
         Ok(messages)
     }
@@ -151,12 +134,8 @@ mod tests {
     fn messages_are_counted_wherever_their_bytes_are_cut() {
         let data = b"\0\0\0\0\x02ab\0\0\0\0\0\0\0\0\0\x01c";
         for size in 1..=data.len() {
-            let mut boundaries = MessageBoundaries {
-                limit: 2,
-                prefix: [0; PREFIX_LEN],
-                prefix_len: 0,
-                remaining: 0,
-            };
+            let mut boundaries =
+                MessageBoundaries { limit: 2, position: MessagePosition::default() };
             let counts = data.chunks(size).map(|part| boundaries.advance(part).expect("short"));
             assert_eq!(counts.sum::<u64>(), 3, "parts of {size}");
             assert!(boundaries.advance(b"\0\0\0\0\x03").is_err());

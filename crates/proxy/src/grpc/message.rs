@@ -1,18 +1,9 @@
-//! Frames and decodes individual gRPC messages.
+//! Splits and decodes individual gRPC messages.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use etched_net::grpc::{PREFIX_LEN, too_large};
+use bytes::{Bytes, BytesMut};
+use etched_net::grpc::{Prefix, split_message, too_large};
 use prost::Message;
 use tonic::Status;
-
-/// Adds the gRPC prefix to a message.
-pub(super) fn frame(message: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(PREFIX_LEN + message.len());
-    frame.put_u8(0);
-    frame.put_u32(u32::try_from(message.len()).expect("messages have limits below 4 GiB"));
-    frame.extend_from_slice(message);
-    frame.freeze()
-}
 
 /// Splits a server's response into messages. The requests were not compressed, so the responses are not either.
 #[derive(Default)]
@@ -32,11 +23,7 @@ impl MessageDecoder {
     /// # Errors
     /// The message exceeds `limit`, or is compressed.
     pub(super) fn next(&mut self, limit: usize) -> Result<Option<Bytes>, Status> {
-        let Some((&[flag, ref length @ ..], _)) = self.buffer.split_first_chunk::<PREFIX_LEN>()
-        else {
-            return Ok(None);
-        };
-        let length = u32::from_be_bytes(*length) as usize;
+        let Some(Prefix { flag, length }) = Prefix::parse(&self.buffer) else { return Ok(None) };
         if length > limit {
             return Err(too_large(length, limit));
         }
@@ -44,11 +31,7 @@ impl MessageDecoder {
             let text = "grpc: compressed flag set with identity or empty encoding";
             return Err(Status::internal(text));
         }
-        if self.buffer.len() < PREFIX_LEN + length {
-            return Ok(None);
-        }
-        self.buffer.advance(PREFIX_LEN);
-        Ok(Some(self.buffer.split_to(length).freeze()))
+        Ok(split_message(&mut self.buffer))
     }
 }
 

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etched_net::grpc::{Method, MethodCounters};
+use etched_net::grpc::{Method, MethodCounters, with_prefix};
 use etched_tls::{Identity, TlsInfo};
 use http::HeaderMap;
 use rustls::pki_types::CertificateDer;
@@ -12,7 +12,6 @@ use rustls::pki_types::pem::PemObject as _;
 use tonic::Status;
 
 use super::loops::ProxyId;
-use super::message::frame;
 use super::metrics::Metrics;
 use super::namespace::Namespace;
 use super::ordering::{RevisionOrdering, linearizable};
@@ -102,7 +101,7 @@ impl Proxy {
         let is_first = ordering.is_some() && newest.is_unknown() && method == Method::Range;
         let message = if is_first { &linearizable(message)? } else { message };
         for attempts in 1.. {
-            let received = self.upstream.call(&path, headers, frame(message)).await?;
+            let received = self.upstream.call(&path, headers, with_prefix(message)).await?;
             let response = received.unary_message(limit).await?;
             let Some(ordering) = ordering else { return Ok(response) };
             if ordering.accept(method, message, &response, newest)? {

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use etched_net::grpc::{
     self, Body, ChunkSource, Encoding, Framed, GrpcHeaders, GrpcRequestBody, MessageReader, Method,
-    MethodKind,
+    MethodKind, with_prefix,
 };
 use etched_net::http2::RequestBody;
 use etched_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
@@ -17,7 +17,7 @@ use http::{HeaderMap, Request, Response};
 use tonic::{Code, Status};
 
 use super::forward::{CallGuard, ForwardedBody};
-use super::message::{MessageDecoder, decode, frame};
+use super::message::{MessageDecoder, decode};
 use super::message_log::MessageLog;
 use super::namespace::Namespace;
 use super::ordering::RevisionOrdering;
@@ -69,7 +69,7 @@ impl Proxy {
             if let Some(count) = count {
                 count.sent(&[&response]);
             }
-            let framed = Framed::from(frame(&response));
+            let framed = Framed::from(with_prefix(&response));
             let framed = if encoding == Encoding::Gzip { framed.gzip()? } else { framed };
             return Ok(grpc::unary(framed, encoding, None));
         }
@@ -111,7 +111,7 @@ impl Proxy {
         let message =
             if is_edited { self.namespace.prefix_request(method, &message)? } else { message };
         let path = format!("/{}", method.path());
-        let received = self.upstream.call(&path, headers, frame(&message)).await?;
+        let received = self.upstream.call(&path, headers, with_prefix(&message)).await?;
         if let Some(status) = received.trailers_only_status() {
             return Err(status);
         }
@@ -202,7 +202,7 @@ impl ChunkSource for DecodedBody {
                     None => message,
                 };
                 this.count.sent(&[&message]);
-                return Poll::Ready(Some(Ok(frame(&message))));
+                return Poll::Ready(Some(Ok(with_prefix(&message))));
             }
             match ready!(this.received.poll_data(cx)) {
                 Some(Ok(data)) => this.decoder.push(&data),

@@ -28,8 +28,8 @@ use crate::v3rpc::responses::chunked::{self, Receiver, Sender};
 use crate::v3rpc::responses::estimate::Estimator;
 use crate::v3rpc::responses::reply::read_error;
 use crate::v3rpc::responses::whole_response::{self, Reservation};
+use etched_net::grpc::MessagePosition;
 use etched_net::grpc::{Body, ChunkSource, Framed, GrpcRequestBody, Method, frame};
-use etched_net::http2::MessagePosition;
 use etched_net::origin::CallContext;
 
 /// Maximum number of bytes before the keys in a message: two lengths, and a header with four numbers.

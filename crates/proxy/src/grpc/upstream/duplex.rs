@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use etched_net::grpc::with_prefix;
 use h2::SendStream;
 use h2::client::ResponseFuture;
 use prost::Message;
@@ -14,7 +15,7 @@ use tonic::Status;
 use super::UpstreamResponse;
 use super::connection::OpenCallGuard;
 use super::link::EndpointPool;
-use crate::grpc::message::{MessageDecoder, frame};
+use crate::grpc::message::MessageDecoder;
 
 pub(in crate::grpc) struct BidiStream {
     body: SendStream<Bytes>,
@@ -66,7 +67,7 @@ impl BidiStream {
 
     /// Sends a message. If the call has ended, [`Self::next`] reports it.
     pub(in crate::grpc) fn send(&mut self, message: &impl Message) {
-        let _ = self.body.send_data(frame(&message.encode_to_vec()), false);
+        let _ = self.body.send_data(with_prefix(&message.encode_to_vec()), false);
     }
 
     /// The next message of the server. Cancel safe.

@@ -6,12 +6,12 @@
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use etched_net::grpc::with_prefix;
 use http::HeaderValue;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::link::EndpointPool;
 use super::{CallSlot, Upstream, UpstreamResponse, default_headers};
-use crate::grpc::message::frame;
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
 const NO_LEADER: &str = "etcdserver: no leader";
@@ -92,7 +92,7 @@ async fn has_leader(mut slot: CallSlot) -> Option<bool> {
     headers.insert(etched_net::grpc::FITNESS_PROBE, HeaderValue::from_static("true"));
     let (response, mut body) = slot.send_headers(PATH, &headers).await.ok()?;
     // A server that has refused the call already does not read the message.
-    let _ = body.send_data(frame(&[]), true);
+    let _ = body.send_data(with_prefix(&[]), true);
     let mut received = UpstreamResponse::new(response.await.ok()?, None);
     if let Some(status) = received.trailers_only_status() {
         return Some(![NO_LEADER, LEARNER].contains(&status.message()));

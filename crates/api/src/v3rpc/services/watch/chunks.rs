@@ -85,8 +85,8 @@ impl Chunks {
 
 #[cfg(test)]
 mod tests {
+    use etched_net::grpc::MessagePosition;
     use etched_net::grpc::frame;
-    use etched_net::http2::MessagePosition;
     use etched_proto::etcdserverpb::WatchResponse;
 
     use super::*;
