@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::runtime::Builder;
 use tokio::task::{LocalSet, spawn_local};
 
-use super::filter::{FRAME_HEADER_LEN, FrameHeader};
+use super::frame_header::{FRAME_HEADER_LEN, FrameHeader};
 use super::tests::{call, frame};
 use super::{Connection, PREFACE, RequestBody, Settings};
 use crate::grpc::Body;

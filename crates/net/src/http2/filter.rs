@@ -22,6 +22,7 @@
 use std::borrow::Cow;
 
 use super::bdp_ping::{self, BdpPing};
+use super::frame_header::{FRAME_HEADER_LEN, FrameHeader, HEADERS};
 use super::hpack::{DynamicTable, FieldValidity, HEADERS_BYTES_MAX, Malformed};
 use super::spelling;
 use super::windows::WindowOpener;
@@ -29,8 +30,6 @@ use super::windows::WindowOpener;
 /// The connection preface, which a client sends before any frame.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Length of a frame header.
-pub(super) const FRAME_HEADER_LEN: usize = 9;
 /// Maximum size of a frame from a client.
 const FRAME_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of CONTINUATION frames before the final one. h2 closes the connection if there are more.
@@ -40,7 +39,6 @@ const CONTINUATIONS_MAX: usize = HEADERS_BYTES_MAX as usize / FRAME_BYTES_MAX * 
 const REREAD_BYTES_MAX: usize = 1 << 10;
 
 const DATA: u8 = 0;
-const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const PUSH_PROMISE: u8 = 5;
 const PING: u8 = 6;
@@ -100,34 +98,6 @@ enum FrameAction {
     Skip(usize),
     /// Wait until this many bytes have arrived.
     Wait(usize),
-}
-
-/// The header of a frame.
-#[derive(Clone, Copy)]
-pub(super) struct FrameHeader {
-    pub(super) length: usize,
-    pub(super) kind: u8,
-    flags: u8,
-    pub(super) stream: [u8; 4],
-}
-
-impl FrameHeader {
-    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
-        let (&[high, middle, low, kind, flags, ref stream @ ..], _) =
-            bytes.split_first_chunk::<FRAME_HEADER_LEN>()?;
-        let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-        Some(Self { length, kind, flags, stream: *stream })
-    }
-
-    fn has_flag(self, flag: u8) -> bool {
-        self.flags & flag != 0
-    }
-
-    fn write(self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&(self.length as u32).to_be_bytes()[1..]);
-        out.extend_from_slice(&[self.kind, self.flags]);
-        out.extend_from_slice(&self.stream);
-    }
 }
 
 impl Filter {

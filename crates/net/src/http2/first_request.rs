@@ -8,10 +8,9 @@ use std::io;
 use tokio::io::AsyncRead;
 
 use super::filter::PREFACE;
+use super::frame_header::{FRAME_HEADER_LEN, FrameHeader, HEADERS};
 use crate::gather_writes::BufferedSocket;
 
-const FRAME_HEADER_BYTES: usize = 9;
-const HEADERS_FRAME: u8 = 1;
 /// Maximum number of bytes before the first request. A client that sends more is dropped.
 const BYTES_MAX: usize = 4 << 10;
 
@@ -23,12 +22,12 @@ const BYTES_MAX: usize = 4 << 10;
 pub async fn first_request<S: AsyncRead + Unpin>(socket: &BufferedSocket<S>) -> io::Result<bool> {
     let mut offset = PREFACE.len();
     while offset <= BYTES_MAX {
-        let Some(header) = socket.peek_at::<FRAME_HEADER_BYTES>(offset).await? else { break };
-        let [high, middle, low, kind, ..] = header;
-        if kind == HEADERS_FRAME {
+        let bytes = socket.peek_at::<FRAME_HEADER_LEN>(offset).await?;
+        let Some(header) = bytes.and_then(|bytes| FrameHeader::parse(&bytes)) else { break };
+        if header.kind == HEADERS {
             return Ok(true);
         }
-        offset += FRAME_HEADER_BYTES + u32::from_be_bytes([0, high, middle, low]) as usize;
+        offset += FRAME_HEADER_LEN + header.length;
     }
     Ok(false)
 }

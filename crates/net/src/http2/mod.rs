@@ -22,6 +22,7 @@ pub mod body;
 mod exchange;
 mod filter;
 mod first_request;
+mod frame_header;
 mod hpack;
 mod huffman;
 mod keepalive;

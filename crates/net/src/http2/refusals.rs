@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use h2::Reason;
 
-use super::filter::{FRAME_HEADER_LEN, FrameHeader};
+use super::frame_header::{FRAME_HEADER_LEN, FrameHeader};
 
 /// Minimum number of seconds between log lines, across all connections.
 const LOG_INTERVAL_SECS: u64 = 1;

@@ -11,7 +11,8 @@ use http::Request;
 use tokio::io::{AsyncRead, ReadBuf, join, sink};
 use tokio::time::Instant;
 
-use super::filter::{FRAME_HEADER_LEN, Filter, FrameHeader, PREFACE};
+use super::filter::{Filter, PREFACE};
+use super::frame_header::{FRAME_HEADER_LEN, FrameHeader};
 use super::keepalive::LastReceived;
 use super::socket::FilteredSocket;
 use super::windows::{WindowOpener, Windows};

@@ -17,6 +17,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::io::AsyncWrite;
 
 use super::abandoned::AbandonedStreams;
+use super::frame_header::FRAME_HEADER_LEN;
 use super::wide_windows::{EXTRA_WINDOW, WideWindows};
 
 /// The window of a stream that the server is reading.
@@ -33,7 +34,6 @@ pub const WAITING_REQUESTS_MAX: usize = 4096;
 const INITIAL_WINDOW_MIN: usize = 16 << 10;
 const INITIAL_WINDOW_MAX: usize = 320 << 10;
 
-const FRAME_HEADER_LEN: usize = 9;
 const SETTING_BYTES: usize = 6;
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
 /// The length, type and flags of a WINDOW_UPDATE frame.
