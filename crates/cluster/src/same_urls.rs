@@ -7,6 +7,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
+use etched_proto::member_url::MemberUrl;
+
 /// How long to wait for a name to resolve, as in etcd.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before a name is looked up again, as in etcd.
@@ -68,17 +70,15 @@ fn quoted(texts: &[String]) -> String {
     format!("[{}]", texts.join(" "))
 }
 
-/// Scheme, host and port; None for a unix socket.
-fn split_url(url: &str) -> Option<(&str, &str, &str)> {
-    let (scheme, rest) = url.split_once("://").filter(|(scheme, _)| scheme.starts_with("http"))?;
-    let (host, port) = rest.rsplit_once(':')?;
-    Some((scheme, host.trim_matches(['[', ']']), port))
+/// Returns None for a unix socket.
+fn split_url(url: &str) -> Option<MemberUrl<'_>> {
+    MemberUrl::split(url).filter(|url| url.scheme.starts_with("http"))
 }
 
 /// Normalizes a URL, so that equal addresses have equal texts. Also replaces `localhost` by its address, which etcd has
 /// to look up.
 fn normalize(url: &str) -> String {
-    let Some((scheme, host, port)) = split_url(url) else { return url.to_owned() };
+    let Some(MemberUrl { scheme, host, port }) = split_url(url) else { return url.to_owned() };
     let host = host.to_ascii_lowercase();
     match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
         Ok(IpAddr::V6(address)) => format!("{scheme}://[{address}]:{port}"),
@@ -90,7 +90,9 @@ fn normalize(url: &str) -> String {
 
 /// Replaces the host in a URL with its address, retrying the lookup until `deadline`.
 fn resolve(url: &str, deadline: Instant) -> Result<String, String> {
-    let Some((scheme, name, port)) = split_url(url) else { return Ok(url.to_owned()) };
+    let Some(MemberUrl { scheme, host: name, port }) = split_url(url) else {
+        return Ok(url.to_owned());
+    };
     if name == "localhost" || name.parse::<IpAddr>().is_ok() {
         return Ok(url.to_owned());
     }

@@ -45,6 +45,7 @@ generated!(
 pub mod as_go;
 pub mod json;
 pub mod keys;
+pub mod member_url;
 pub mod raw;
 pub mod schema;
 pub mod text;

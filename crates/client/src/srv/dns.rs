@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use etched_proto::member_url::MemberUrl;
 use hickory_resolver::proto::rr::{RData, RecordType};
 use tokio::task::JoinSet;
 
@@ -68,8 +69,8 @@ impl<'a> SrvLookup<'a> {
         let [tls, plain] = SERVICES.map(|(_, service)| names.records(wanted.service(service)));
         let (tls, plain) = tokio::join!(tls, plain);
         let records = [tls, plain];
-        let own = wanted.peer_urls.iter().filter_map(|url| split_url(url));
-        let own = own.map(|(_, host, _)| (host.to_owned(), host.to_owned()));
+        let own = wanted.peer_urls.iter().filter_map(|url| host_and_port(url));
+        let own = own.map(|(host, _)| (host.to_owned(), host.to_owned()));
         // The trailing dot makes the name absolute, so the search list does not apply.
         let listed = records.iter().flatten().flatten();
         let listed = listed.map(|(host, _)| (host.clone(), format!("{host}.")));
@@ -85,12 +86,12 @@ impl<'a> SrvLookup<'a> {
 
     /// Returns the lookup error for an advertised URL whose host is in no record and does not resolve.
     fn resolution_error(&self) -> Option<&String> {
-        let own = self.wanted.peer_urls.iter().filter_map(|url| split_url(url));
-        let mut unlisted = own.filter(|&(_, own, own_port)| {
+        let own = self.wanted.peer_urls.iter().filter_map(|url| host_and_port(url));
+        let mut unlisted = own.filter(|&(own, own_port)| {
             let mut records = self.records.iter().flatten().flatten();
             !records.any(|(host, port)| host.eq_ignore_ascii_case(own) && *port == own_port)
         });
-        unlisted.find_map(|(_, host, _)| self.addresses.get(host)?.as_ref().err())
+        unlisted.find_map(|(host, _)| self.addresses.get(host)?.as_ref().err())
     }
 
     fn members(&self) -> Result<Vec<String>, String> {
@@ -168,7 +169,7 @@ impl<'a> SrvLookup<'a> {
     fn own_url(&self, host: &str, port: u16) -> Option<&String> {
         let addresses = |host: &str| self.addresses.get(host)?.as_ref().ok();
         self.wanted.peer_urls.iter().find(|url| {
-            let Some((_, own, own_port)) = split_url(url) else { return false };
+            let Some((own, own_port)) = host_and_port(url) else { return false };
             let is_same = || {
                 let theirs = addresses(host)?;
                 let ours = addresses(own)?;
@@ -200,11 +201,10 @@ impl DnsDiscovery {
     }
 }
 
-/// Scheme, host and port of a URL; None for a socket file.
-fn split_url(url: &str) -> Option<(&str, &str, u16)> {
-    let (scheme, authority) = url.split_once("://")?;
-    let (host, port) = authority.rsplit_once(':')?;
-    Some((scheme, host.trim_matches(['[', ']']), port.parse().ok()?))
+/// Returns None for a socket file.
+fn host_and_port(url: &str) -> Option<(&str, u16)> {
+    let url = MemberUrl::split(url)?;
+    Some((url.host, url.port.parse().ok()?))
 }
 
 /// One SRV record.
