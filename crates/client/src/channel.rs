@@ -17,9 +17,9 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::time::timeout;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
+use tonic::{Status, Streaming};
 
 use crate::access::Timeouts;
 use crate::endpoint::Endpoint;
@@ -155,6 +155,39 @@ impl Channel {
             status_response;
         let pb::ResponseHeader { cluster_id, revision, raft_term, .. } = header.unwrap_or_default();
         Ok(ClusterStatus { cluster_id, revision, raft_term, auth_enabled, auth_revision })
+    }
+
+    /// The status of the connected member. It needs no quorum.
+    ///
+    /// # Errors
+    /// As [`with_deadline`](Self::with_deadline).
+    pub async fn member_status(&self) -> Result<pb::StatusResponse, Status> {
+        self.with_deadline(self.maintenance().status(pb::StatusRequest {})).await
+    }
+
+    /// Starts to download a snapshot with everything that the connected member has applied.
+    ///
+    /// # Errors
+    /// The request's error.
+    pub async fn snapshot(&self) -> Result<Streaming<pb::SnapshotResponse>, Status> {
+        Ok(self.maintenance().snapshot(pb::SnapshotRequest {}).await?.into_inner())
+    }
+
+    /// The cluster's active alarms. This request goes through the raft log.
+    ///
+    /// # Errors
+    /// The request's error.
+    pub async fn alarms(&self) -> Result<Vec<pb::AlarmMember>, Status> {
+        Ok(self.maintenance().alarm(pb::AlarmRequest::default()).await?.into_inner().alarms)
+    }
+
+    /// The granted TTL of a lease in seconds, or 0 if it has ended.
+    ///
+    /// # Errors
+    /// The request's error.
+    pub async fn granted_ttl(&self, id: i64) -> Result<i64, Status> {
+        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+        Ok(self.lease().lease_time_to_live(request).await?.into_inner().granted_ttl)
     }
 }
 

@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use etched_proto::etcdserverpb as pb;
 use rustls::AlertDescription;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
@@ -117,10 +116,8 @@ impl Client {
     }
 
     async fn check_responsive(channel: Channel) -> Result<(), Error> {
-        let result =
-            channel.with_deadline(channel.maintenance().status(pb::StatusRequest {})).await;
         // A rejection also proves that the member is responsive.
-        match result.map_err(Error::from) {
+        match channel.member_status().await.map_err(Error::from) {
             Err(error @ Error::Unavailable(_)) => Err(error),
             _ => Ok(()),
         }

@@ -15,9 +15,11 @@ pub mod endpoint;
 mod error;
 pub mod metrics_page;
 pub mod srv;
+mod watch;
 
 pub use access::{ClientConfig, Timeouts};
 pub use channel::{Channel, ClusterStatus};
 pub use client::Client;
 pub use error::{Error, is_too_large};
 pub use etched_transport::connect_tcp;
+pub use watch::{Watch, WatchError};

@@ -4,21 +4,17 @@ use std::convert::Infallible;
 
 use axum::body::Body;
 use bytes::Bytes;
-use etched_client::Error;
+use etched_client::{Error, Watch};
 use etched_proto::etcdserverpb as pb;
-use etched_proto::keys::{prefix_end, prefix_start};
 use etched_proto::mvccpb::event::EventType;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
-use tonic::codegen::tokio_stream::{self, StreamExt as _};
-use tonic::metadata::MetadataValue;
+use tonic::codegen::tokio_stream::StreamExt as _;
 
 use crate::cluster::require_leader;
 use crate::error::StoreError;
 use crate::keys::Key;
 use crate::store::Store;
-
-use pb::watch_request::RequestUnion;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Watched {
@@ -53,32 +49,17 @@ struct Event {
 pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, StoreError> {
     require_leader(store).await?;
     let Key(prefix) = &watched.prefix;
-    let create = pb::WatchCreateRequest {
-        key: prefix_start(prefix),
-        range_end: prefix_end(prefix),
-        start_revision: watched.revision,
-        fragment: true,
-        ..Default::default()
-    };
-    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let (channel, responses) = store
-        .read(|_| {
-            // Keep the request stream open, because a server may cancel the watch when the client closes it.
-            let requests = tokio_stream::once(request.clone()).chain(tokio_stream::pending());
-            let mut requests = tonic::Request::new(requests);
-            // Make a member without a leader cancel the watch instead of going silent.
-            requests.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-            async move {
-                // A page that stops reading would block all other requests of a shared connection.
-                let channel = store.separate_channel().await;
-                let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-                let responses = channel.watch().watch(requests).await?;
-                Ok(responses.map(|responses| (channel, responses)))
-            }
+    let (channel, watch) = store
+        .read(|_| async move {
+            // A page that stops reading would block all other requests of a shared connection.
+            let channel = store.separate_channel().await;
+            let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+            let watch = Watch::start(&channel, prefix, watched.revision).await?;
+            Ok(tonic::Response::new((channel, watch)))
         })
         .await?;
     let is_new = watched.revision == 0;
-    Ok(Body::from_stream(responses.map(move |response| {
+    Ok(Body::from_stream(watch.into_responses().map(move |response| {
         // The connection lasts as long as the stream.
         let _channel = &channel;
         Ok::<_, Infallible>(line(response, is_new))

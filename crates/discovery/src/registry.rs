@@ -50,6 +50,7 @@ impl Registry {
     }
 
     /// Tries one endpoint after the other, until one gives a response that does not depend on the endpoint.
+    /// Unlike [`Client::connect`], this has one deadline for all endpoints, and its errors name no client flags.
     async fn call_with_failover<A>(
         &mut self,
         ask: impl AsyncFn(Channel) -> Result<Response<A>, Status>,

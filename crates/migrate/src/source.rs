@@ -5,18 +5,14 @@ use std::fs::File;
 use std::io::{self, Write as _};
 
 use bytes::Bytes;
-use etched_client::{Channel, Client, ClientConfig, Error};
+use etched_client::{Channel, Client, ClientConfig, Error, WatchError};
 use etched_mvcc::KvHash;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::Event;
 use prost::Message as _;
-use tonic::codegen::tokio_stream;
-use tonic::metadata::MetadataValue;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::plan::{AttemptError, CopyError};
-
-use pb::watch_request::RequestUnion;
 
 /// The members of the source.
 pub(super) struct Source {
@@ -77,8 +73,7 @@ impl Source {
         };
         let channel = self.client.connect_to_any().await?;
         self.client.fail_over();
-        let status =
-            channel.with_deadline(channel.maintenance().status(pb::StatusRequest {})).await;
+        let status = channel.member_status().await;
         if !status.is_ok_and(|status| status.version.starts_with("3.4.")) {
             return Err(refusal.into());
         }
@@ -111,8 +106,7 @@ impl Session {
         file: &mut File,
         progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<(), AttemptError> {
-        let asked = self.channel.maintenance().snapshot(pb::SnapshotRequest {}).await;
-        let mut parts = asked?.into_inner();
+        let mut parts = self.channel.snapshot().await?;
         let mut bytes = 0;
         while let Some(part) = parts.message().await? {
             file.write_all(&part.blob).map_err(|error| CopyError::Snapshot(error.to_string()))?;
@@ -134,8 +128,8 @@ impl Session {
 
     /// The active alarms, as rows of the store.
     pub(super) async fn alarms(&self) -> Result<BTreeSet<Bytes>, AttemptError> {
-        let response = self.channel.maintenance().alarm(pb::AlarmRequest::default()).await?;
-        Ok(response.into_inner().alarms.iter().map(|alarm| alarm.encode_to_vec().into()).collect())
+        let alarms = self.channel.alarms().await?;
+        Ok(alarms.iter().map(|alarm| alarm.encode_to_vec().into()).collect())
     }
 
     /// Ids of all leases.
@@ -146,38 +140,20 @@ impl Session {
 
     /// The granted TTL of a lease in seconds; None if it has expired, even if it has not been revoked yet.
     pub(super) async fn granted_ttl(&self, id: i64) -> Result<Option<i64>, AttemptError> {
-        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let response = self.channel.lease().lease_time_to_live(request).await?.into_inner();
-        Ok(Some(response.granted_ttl).filter(|ttl| *ttl > 0))
+        Ok(Some(self.channel.granted_ttl(id).await?).filter(|ttl| *ttl > 0))
     }
 
     /// Watches all keys from this revision on.
     pub(super) async fn watch(&self, start_revision: i64) -> Result<Watch, AttemptError> {
-        let everything = Bytes::from_static(&[0]);
-        let create = pb::WatchCreateRequest {
-            key: everything.clone(),
-            range_end: everything,
-            start_revision,
-            fragment: true,
-            ..Default::default()
-        };
-        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-        // Keep the request stream open, because a server may cancel the watch when the client closes it.
-        let requests = tokio_stream::StreamExt::chain(
-            tokio_stream::once(request),
-            tokio_stream::pending::<pb::WatchRequest>(),
-        );
-        let mut request = tonic::Request::new(requests);
-        // Make a member without a leader cancel the watch instead of going silent.
-        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let responses = self.channel.watch().watch(request).await?.into_inner();
+        let responses =
+            etched_client::Watch::start(&self.channel, &Bytes::new(), start_revision).await?;
         Ok(Watch { responses, buffered: Vec::new() })
     }
 }
 
 /// A watch on all keys.
 pub(super) struct Watch {
-    responses: Streaming<pb::WatchResponse>,
+    responses: etched_client::Watch,
     /// Events of a revision that is not complete yet.
     buffered: Vec<Event>,
 }
@@ -185,18 +161,7 @@ pub(super) struct Watch {
 impl Watch {
     /// Returns the next events, always as complete revisions. The result may be empty. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Vec<Event>, AttemptError> {
-        let response = self.responses.message().await?;
-        let response =
-            response.ok_or_else(|| AttemptError::Unavailable("the watch has ended".to_owned()))?;
-        if response.compact_revision > 0 {
-            let compacted = response.compact_revision;
-            return Err(AttemptError::Restart(format!(
-                "the source was compacted at revision {compacted} before the copy had reached it"
-            )));
-        }
-        if response.canceled {
-            return Err(Error::from_cancel_reason(&response.cancel_reason).into());
-        }
+        let response = self.responses.next().await?;
         Ok(take_complete_revisions(&mut self.buffered, response.events, response.fragment))
     }
 }
@@ -223,6 +188,17 @@ impl From<Error> for AttemptError {
             Error::Unauthenticated(reason) => Self::Unauthenticated(reason),
             Error::PermissionDenied(reason) => CopyError::NotRoot(reason).into(),
             Error::Login(_) | Error::Refused(_) => CopyError::Refused(error.to_string()).into(),
+        }
+    }
+}
+
+impl From<WatchError> for AttemptError {
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Compacted(revision) => Self::Restart(format!(
+                "the source was compacted at revision {revision} before the copy had reached it"
+            )),
+            WatchError::Failed(error) => error.into(),
         }
     }
 }

@@ -4,14 +4,11 @@
 //! alarms, go through etcd's raft log. They are sent only if something may have changed.
 
 use bytes::Bytes;
-use etched_client::{Channel, Client, ClientConfig, ClusterStatus};
+use etched_client::{Channel, Client, ClientConfig, ClusterStatus, WatchError};
 use etched_mvcc::KvHash;
 use etched_proto::authpb::{Role, User};
 use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::{Event, KeyValue};
-use futures_util::stream;
-use tokio::sync::mpsc;
-use tonic::metadata::MetadataValue;
 use tonic::{Status, Streaming};
 
 use crate::format::{Auth, LastChange, State, checksum};
@@ -21,7 +18,6 @@ mod keys;
 mod sample;
 
 pub(crate) use keys::TxnOutcome;
-use pb::watch_request::RequestUnion;
 
 /// etcd's response for a revision before the last compaction.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -70,6 +66,15 @@ impl From<etched_client::Error> for ClusterError {
             Error::Unauthenticated(_) => Self::Unauthenticated(text),
             Error::PermissionDenied(_) => Self::NotRoot(text),
             Error::Login(_) | Error::Refused(_) => Self::Refused(text),
+        }
+    }
+}
+
+impl From<WatchError> for ClusterError {
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Compacted(revision) => Self::Compacted(revision),
+            WatchError::Failed(error) => error.into(),
         }
     }
 }
@@ -220,11 +225,7 @@ impl Session {
 
     /// The number of entries that the cluster has committed since it was made or restored.
     pub(super) async fn raft_index(&self) -> Result<u64, ClusterError> {
-        let response = self
-            .channel
-            .with_deadline(self.channel.maintenance().status(pb::StatusRequest {}))
-            .await;
-        Ok(response?.raft_index)
+        Ok(self.channel.member_status().await?.raft_index)
     }
 
     /// Whether the cluster's history proves that it never made this change. A compacted history proves nothing.
@@ -254,15 +255,12 @@ impl Session {
 
     /// A snapshot with everything that this member has applied.
     pub(super) async fn snapshot(&self) -> Result<Streaming<pb::SnapshotResponse>, ClusterError> {
-        let asked = self.channel.maintenance().snapshot(pb::SnapshotRequest {}).await;
-        Ok(asked?.into_inner())
+        Ok(self.channel.snapshot().await?)
     }
 
     /// The granted TTL of a lease in seconds; 0 if it has ended.
     pub(super) async fn granted_ttl(&self, id: i64) -> Result<i64, ClusterError> {
-        let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        let response = self.channel.lease().lease_time_to_live(request).await?;
-        Ok(response.into_inner().granted_ttl)
+        Ok(self.channel.granted_ttl(id).await?)
     }
 
     /// Fetches the state that a watch does not report. `last` is the previously known state.
@@ -271,9 +269,7 @@ impl Session {
         let status = self.channel.maintenance().status(pb::StatusRequest {}).await?;
         let mut alarms = Vec::new();
         if !status.into_inner().errors.is_empty() {
-            let request = pb::AlarmRequest::default();
-            let response = self.channel.maintenance().alarm(request).await?;
-            alarms = response.into_inner().alarms;
+            alarms = self.channel.alarms().await?;
         }
         let request = pb::MemberListRequest { linearizable: false };
         let members = self.channel.cluster().member_list(request).await?.into_inner().members;
@@ -321,32 +317,15 @@ impl Session {
         // revision earlier. If that revision is compacted, the watch fails. In that case nothing proves that the
         // history is the same, and older etcd releases omit deletions at the compact revision.
         let start_revision = first - 1;
-        let everything = Bytes::from_static(&[0]);
-        let create = pb::WatchCreateRequest {
-            key: everything.clone(),
-            range_end: everything,
-            start_revision,
-            fragment: true,
-            ..Default::default()
-        };
-        let (requests, asked) = mpsc::channel(1);
-        let _ = requests.try_send(RequestUnion::CreateRequest(create));
-        let asked = stream::unfold(asked, |mut asked| async {
-            let request_union = Some(asked.recv().await?);
-            Some((pb::WatchRequest { request_union }, asked))
-        });
-        let mut request = tonic::Request::new(asked);
-        // Make a member without a leader cancel the watch instead of going silent.
-        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let responses = self.channel.watch().watch(request).await?.into_inner();
-        Ok(Watch { responses, requests, first })
+        let responses =
+            etched_client::Watch::start(&self.channel, &Bytes::new(), start_revision).await?;
+        Ok(Watch { responses, first })
     }
 }
 
 /// A watch on all keys.
 pub(super) struct Watch {
-    responses: Streaming<pb::WatchResponse>,
-    requests: mpsc::Sender<RequestUnion>,
+    responses: etched_client::Watch,
     /// Earlier events are left out.
     first: i64,
 }
@@ -364,25 +343,13 @@ pub(super) struct WatchBatch {
 impl Watch {
     /// Requests a progress notification. The member responds once it has sent all changes.
     pub(super) fn request_progress(&self) {
-        // If the last request is still waiting, its response is enough.
-        let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-        let _ = self.requests.try_send(request);
+        self.responses.request_progress();
     }
 
     /// The next response. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<WatchBatch, ClusterError> {
         loop {
-            let response = self.responses.message().await?;
-            let response = response
-                .ok_or_else(|| ClusterError::Unavailable("the watch has ended".to_owned()))?;
-            if response.compact_revision > 0 {
-                return Err(ClusterError::Compacted(response.compact_revision));
-            }
-            if response.canceled {
-                return Err(
-                    etched_client::Error::from_cancel_reason(&response.cancel_reason).into()
-                );
-            }
+            let response = self.responses.next().await?;
             // The creation response carries no information about changes.
             if response.created {
                 continue;
