@@ -71,6 +71,20 @@ fn listen_everywhere<L>(
     Ok(listener)
 }
 
+/// Passes each connection that `accept` returns to `dispatch`, until this future is dropped. A failed accept is logged,
+/// and retried after a pause.
+pub async fn accept_loop<C>(
+    mut accept: impl AsyncFnMut() -> io::Result<C>,
+    mut dispatch: impl FnMut(C),
+) -> ! {
+    loop {
+        match accept().await {
+            Ok(connection) => dispatch(connection),
+            Err(error) => pause_after(&error).await,
+        }
+    }
+}
+
 /// Logs a failed accept and backs off. If no descriptors are left, other connections must end first, so an immediate
 /// retry would only waste CPU time.
 pub async fn pause_after(error: &io::Error) {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use etched_client::srv::dns::SrvRecord;
 use etched_net::descriptors::raise_descriptors;
 use etched_net::systemd::ready;
-use etched_net::tcp::{self, pause_after, set_keepalive};
+use etched_net::tcp::{self, accept_loop, set_keepalive};
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
@@ -76,14 +76,10 @@ pub(crate) fn listen(address: &str) -> Result<TcpListener, StartError> {
 
 async fn serve(listener: &TcpListener, endpoints: &Rc<Endpoints>) {
     tokio::task::spawn_local(Rc::clone(endpoints).monitor());
-    loop {
-        match listener.accept().await {
-            Ok((client, _)) => {
-                tokio::task::spawn_local(forward(client, Rc::clone(endpoints)));
-            }
-            Err(error) => pause_after(&error).await,
-        }
-    }
+    let dispatch = |(client, _)| {
+        tokio::task::spawn_local(forward(client, Rc::clone(endpoints)));
+    };
+    accept_loop(async || listener.accept().await, dispatch).await
 }
 
 /// Copies bytes between a client and an endpoint until both close. Without an active endpoint, drops the client.

@@ -13,7 +13,7 @@ use etched_net::descriptors::raise_descriptors;
 use etched_net::gather_writes::{BufferedSocket, run_buffered};
 use etched_net::grpc::Body;
 use etched_net::http2::{self, PREFACE, RequestBody};
-use etched_net::tcp::{pause_after, set_keepalive};
+use etched_net::tcp::{accept_loop, set_keepalive};
 use etched_net::tls_accept::{TlsAcceptor, warn_unsupported_suites};
 use etched_tls::TlsInfo;
 use http::header::CONTENT_TYPE;
@@ -113,22 +113,17 @@ impl Listener {
         let http2 = self.http2;
         let only_metrics = self.only_metrics;
         let shared = Shared { proxy, http2, secure, only_metrics };
-        loop {
-            match self.tcp.accept().await {
-                Ok((stream, remote)) => {
-                    let shared = shared.clone();
-                    let tls_acceptor = self.tls_acceptor.clone();
-                    tokio::task::spawn_local(async move {
-                        if let Err(error) =
-                            handshake_and_serve(shared, tls_acceptor, stream, remote).await
-                        {
-                            tracing::debug!(error, "connection ended");
-                        }
-                    });
+        let dispatch = |(stream, remote)| {
+            let shared = shared.clone();
+            let tls_acceptor = self.tls_acceptor.clone();
+            tokio::task::spawn_local(async move {
+                if let Err(error) = handshake_and_serve(shared, tls_acceptor, stream, remote).await
+                {
+                    tracing::debug!(error, "connection ended");
                 }
-                Err(error) => pause_after(&error).await,
-            }
-        }
+            });
+        };
+        accept_loop(async || self.tcp.accept().await, dispatch).await
     }
 }
 
