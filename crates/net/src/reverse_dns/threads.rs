@@ -3,6 +3,9 @@
 //! A lookup blocks until the name servers respond, even after its connection has closed. Each lookup therefore runs on
 //! a dedicated thread, and the number of threads is limited. Each address may run only one lookup at a time, so a
 //! client with slow name servers cannot occupy all threads.
+//!
+//! The member's thread pool does not fit here. The gRPC proxy has no member, and a rejected connection must report why
+//! the system refused a thread.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
