@@ -13,6 +13,7 @@ use etched_member::state::member::MemberState;
 use etched_mvcc::check;
 use etched_net::origin::CallContext;
 use etched_proto::etcdserverpb as pb;
+use etched_proto::keys::prefix_end;
 use etched_proto::mvccpb::KeyValue;
 use etched_proto::raw::{RawResponseOp, RawTxnResponse};
 use prost::Message;
@@ -83,13 +84,9 @@ pub(super) fn key_and_prefix(name: &[u8], lease: i64) -> (Bytes, Bytes) {
     ([&prefix[..], lease.as_bytes()].concat().into(), prefix.into())
 }
 
-/// All keys with `prefix`, which ends in `/`. The range ends at the next byte after `/`.
+/// All keys with `prefix`.
 pub(super) fn prefix_range(prefix: &Bytes) -> pb::RangeRequest {
-    let mut end = prefix.to_vec();
-    if let Some(last) = end.last_mut() {
-        *last += 1;
-    }
-    pb::RangeRequest { key: prefix.clone(), range_end: end.into(), ..Default::default() }
+    pb::RangeRequest { key: prefix.clone(), range_end: prefix_end(prefix), ..Default::default() }
 }
 
 /// True while the key exists with this create revision. 0: true while it does not exist.
