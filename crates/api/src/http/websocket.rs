@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
@@ -26,7 +27,6 @@ use http::header::{
 };
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body as _;
-use sha1::{Digest as _, Sha1};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
@@ -86,7 +86,7 @@ pub(super) fn accept_upgrade(
     if !has_token(headers, &SEC_WEBSOCKET_VERSION, "13") || !is_key {
         return refused(StatusCode::BAD_REQUEST);
     }
-    let digest = Sha1::new().chain_update(key).chain_update(KEY_SUFFIX).finalize();
+    let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key, KEY_SUFFIX.as_bytes()].concat());
     let accept = HeaderValue::try_from(BASE64.encode(digest)).expect("base64 is visible");
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).map_or(&b""[..], HeaderValue::as_bytes);
     let mut response = Response::new(Body::Empty);
