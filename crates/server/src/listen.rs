@@ -45,7 +45,7 @@ use crate::receive_buffer::ReceiveBuffer;
 use crate::service::Service;
 use crate::tls_settings::TlsSettings;
 use etched_net::gather_writes;
-use etched_net::tcp::{self, pause_after, set_keepalive};
+use etched_net::tcp::{self, accept_loop, set_keepalive};
 use etched_net::tls_accept::{HANDSHAKE_RECORD, Peek, TlsAcceptor, TlsClient};
 
 /// Maximum number of headers in an HTTP/1 request. Each request reserves space for all of them.
@@ -256,31 +256,29 @@ pub(crate) async fn accept(
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 tokio::time::sleep(Duration::from_millis(1)).await; // lets tokio see the backlog
                 let mut has_backlog = true;
-                loop {
+                let accept = async || {
                     let slot = acquire_permit(&slots).await?;
-                    match accept_tcp(&listener, &mut has_backlog).await {
-                        Ok(stream) => {
-                            if let Ok(stream) = stream.into_std() {
-                                dispatch(Arc::clone(&endpoint), AcceptedStream::Tcp(stream), slot);
-                            }
-                        }
-                        Err(error) => pause_after(&error).await,
+                    Ok((accept_tcp(&listener, &mut has_backlog).await?, slot))
+                };
+                accept_loop(accept, |(stream, slot)| {
+                    if let Ok(stream) = stream.into_std() {
+                        dispatch(Arc::clone(&endpoint), AcceptedStream::Tcp(stream), slot);
                     }
-                }
+                })
+                .await
             }
             ListenSocket::Unix(listener) => {
                 let listener = tokio::net::UnixListener::from_std(listener)?;
-                loop {
+                let accept = async || {
                     let slot = acquire_permit(&slots).await?;
-                    match listener.accept().await {
-                        Ok((stream, _)) => {
-                            if let Ok(stream) = stream.into_std() {
-                                dispatch(Arc::clone(&endpoint), AcceptedStream::Unix(stream), slot);
-                            }
-                        }
-                        Err(error) => pause_after(&error).await,
+                    Ok((listener.accept().await?.0, slot))
+                };
+                accept_loop(accept, |(stream, slot)| {
+                    if let Ok(stream) = stream.into_std() {
+                        dispatch(Arc::clone(&endpoint), AcceptedStream::Unix(stream), slot);
                     }
-                }
+                })
+                .await
             }
         }
     };
