@@ -72,102 +72,166 @@ const CLIENT_VERSIONS_MAX: usize = 200;
 /// Maximum length of a client version that is used as a label value.
 const CLIENT_VERSION_BYTES_MAX: usize = 64;
 
-/// The metrics of one member.
-pub struct Metrics {
-    registry: Registry,
-    /// Bytes of gRPC messages from clients.
-    pub received_bytes: IntCounter,
-    /// Bytes of gRPC messages to clients.
-    pub sent_bytes: IntCounter,
-    /// Requests by kind and the client's version.
-    client_requests: IntCounterVec,
+/// Declares [`Metrics`] from a table of `field: Type = initial value;` rows. A value may use the registry, which the
+/// first line names, and the fields above it.
+macro_rules! metrics {
+    ($registry:ident; $($(#[$doc:meta])* $vis:vis $field:ident: $type:ty = $value:expr;)*) => {
+        /// The metrics of one member.
+        pub struct Metrics { $($(#[$doc])* $vis $field: $type),* }
+
+        impl Metrics {
+            fn register($registry: &Registry) -> Self {
+                $(let $field: $type = $value;)*
+                Self { $($field),* }
+            }
+        }
+    };
+}
+
+// The last two arguments of a histogram are its first bucket bound and the number of buckets. Each bound doubles.
+metrics! {
+    r;
+
+    registry: Registry = r.clone();
+    states: States = States::new(r);
+
+    // Client requests
+    pub received_bytes: IntCounter = counter(r, "etcd_network_client_grpc_received_bytes_total",
+        "Bytes of gRPC messages received from clients.");
+    pub sent_bytes: IntCounter = counter(r, "etcd_network_client_grpc_sent_bytes_total",
+        "Bytes of gRPC messages sent to clients.");
+    client_requests: IntCounterVec = counters(r, "etcd_server_client_requests_total",
+        "Client requests, by kind of call and by the API version that the client reports.",
+        &["type", "client_api_version"]);
     /// Cached counters of the common versions, indexed by `is_stream`. A label lookup costs more than the increment.
-    common_requests: [[OnceLock<IntCounter>; COMMON_VERSIONS.len()]; 2],
-    /// Versions that have a label value of their own.
-    client_versions: Mutex<HashSet<String>>,
-    /// Proposals that ended without a response.
-    pub proposals_failed: IntCounter,
-    /// Leaders seen.
-    pub leader_changes: IntCounter,
-    /// Time of one write to the write-ahead log, and of one sync.
-    pub wal_write: Histogram,
-    pub wal_fsync: Histogram,
-    pub log_times: log_times::LogTimes,
+    common_requests: [[OnceLock<IntCounter>; COMMON_VERSIONS.len()]; 2] = Default::default();
+    /// The client versions that have their own label value.
+    client_versions: Mutex<HashSet<String>> = Mutex::default();
+    request_family: HistogramVec = histograms(r, "etcd_server_request_duration_seconds",
+        "Time taken to serve a read or a proposal, by request type and outcome.",
+        &["success", "type"], 0.001, 14);
+    /// Cached request durations, indexed by kind and then by success. Each series is created by its first request.
+    requests: [[OnceLock<Histogram>; 2]; TimedRequest::COUNT] = Default::default();
+    stream_failures: IntCounterVec = counters(r, "etcd_network_server_stream_failures_total",
+        "Client streams that ended with a connection error, by direction and API.",
+        &["Type", "API"]);
+
+    // Raft
+    pub proposals_failed: IntCounter = counter(r, "etcd_server_proposals_failed_total",
+        "Proposals that ended without a result, for example after a timeout.");
+    pub leader_changes: IntCounter = counter(r, "etcd_server_leader_changes_seen_total",
+        "Leader changes that this member has observed.");
+    pub heartbeat_send_failures: IntCounter = counter(r, "etcd_server_heartbeat_send_failures_total",
+        "Times that this member, as leader, was more than one interval late with its heartbeats.");
+    pub read_indexes_failed: IntCounter = counter(r, "etcd_server_read_indexes_failed_total",
+        "Linearizable reads whose ReadIndex round ended with an error.");
+    pub slow_read_indexes: IntCounter = counter(r, "etcd_server_slow_read_indexes_total",
+        "Linearizable reads whose ReadIndex round timed out, or was canceled after a long wait.");
+    pub learner_promote_successes: IntCounter = counter(r, "etcd_server_learner_promote_successes",
+        "Learners that this member has promoted as leader.");
+    pub learner_promote_failures: IntCounterVec = counters(r, "etcd_server_learner_promote_failures",
+        "Learner promotions that failed on this member as leader, by reason.", &["Reason"]);
     /// Delays of raft ticks. Ticks never wait for the disk, so a delay indicates CPU starvation.
-    pub tick_delays: recent::RecentDurations,
-    /// Time of one commit of the store.
-    pub backend_commit: Histogram,
-    /// Time of making and sending a snapshot.
-    pub backend_snapshot: Histogram,
-    /// Time of a defragmentation.
-    pub defrag: Histogram,
-    /// 1 while a defragmentation runs.
-    pub defrag_inflight: Gauge,
-    /// The progress of the database file check, and the time when the last check finished.
-    pub store_check_progress: Gauge,
-    pub store_check_completed: Gauge,
-    /// Time of applying an entry, by operation.
-    apply: HistogramVec,
+    pub tick_delays: recent::RecentDurations = recent::RecentDurations::default();
+
+    // Apply
+    apply: HistogramVec = histograms(r, "etcd_server_apply_duration_seconds",
+        "Time taken to apply one raft entry, by operation and outcome.",
+        &["version", "op", "success"], 0.0001, 20);
     /// Cached histograms of the common operations, indexed by success. A label lookup costs more than the observation.
-    common_apply: [[Histogram; 2]; Operation::COMMON.len()],
-    /// Applies slower than `--warning-apply-duration`.
-    pub slow_apply: IntCounter,
-    /// Request durations, indexed by kind and then by success. Each series is created by its first request.
-    requests: [[OnceLock<Histogram>; 2]; TimedRequest::COUNT],
-    request_family: HistogramVec,
-    /// Time of each pause of a compaction for requests, and of a whole compaction, in milliseconds.
-    pub compaction_pause: Histogram,
-    pub compaction_total: Histogram,
-    /// Time for which index compaction blocks the apply loop, in milliseconds.
-    pub index_pause: Histogram,
-    /// Times of preparing responses of watches.
-    pub watch_control: Histogram,
-    pub watch_progress: Histogram,
-    pub watch_events: Histogram,
-    pub watch_per_event: Histogram,
-    /// Streams that ended by an error of the connection.
-    stream_failures: IntCounterVec,
-    /// Reads that could not be made linearizable.
-    pub read_indexes_failed: IntCounter,
-    pub slow_read_indexes: IntCounter,
-    pub heartbeat_send_failures: IntCounter,
-    pub learner_promote_successes: IntCounter,
-    /// Failed learner promotions, by reason.
-    pub learner_promote_failures: IntCounterVec,
-    /// Scrapes in flight, and completed scrapes by HTTP status.
-    scrapes_in_flight: Gauge,
-    scrapes: IntCounterVec,
-    /// Range durations, indexed by success.
-    pub range: [Histogram; 2],
-    /// Time of HashKV.
-    pub hash_rev: Histogram,
-    /// Time of Hash.
-    pub hash: Histogram,
-    /// Puts, deletes, ranges, transactions.
-    pub mvcc_put: IntCounter,
-    pub mvcc_delete: IntCounter,
-    pub mvcc_range: IntCounter,
-    pub mvcc_txn: IntCounter,
-    /// Revisions removed by compaction.
-    pub compaction_keys: IntCounter,
-    /// Leases, as counted by apply.
-    pub lease_granted: IntCounter,
-    pub lease_revoked: IntCounter,
-    pub lease_renewed: IntCounter,
-    pub lease_expired: IntCounter,
-    pub lease_ttl: Histogram,
-    /// Successful and failed `/health` responses.
-    pub health_success: IntCounter,
-    pub health_failures: IntCounter,
-    /// Results and runs of the single checks of `/livez` and `/readyz`.
-    pub healthcheck: GaugeVec,
-    pub healthchecks: IntCounterVec,
-    /// Alarms raised (+1) and cleared (-1).
-    pub alarms: GaugeVec,
-    /// 1 for the current cluster version, and 0 for previous versions.
-    cluster_version: GaugeVec,
-    feature_gates: GaugeVec,
-    states: States,
+    common_apply: [[Histogram; 2]; Operation::COMMON.len()] = Operation::COMMON
+        .map(|operation| SUCCESS.map(|success| apply.with_label_values(&["v3", operation, success])));
+    pub slow_apply: IntCounter = counter(r, "etcd_server_slow_apply_total",
+        "Requests that took longer than --warning-apply-duration to apply.");
+
+    // Disk
+    pub wal_write: Histogram = histogram(r, "etcd_disk_wal_write_duration_seconds",
+        "Time taken by one write to the WAL, excluding the fsync.", 0.001, 14);
+    pub wal_fsync: Histogram = histogram(r, "etcd_disk_wal_fsync_duration_seconds",
+        "Time taken by one fsync of the WAL.", 0.001, 14);
+    pub log_times: log_times::LogTimes = log_times::LogTimes::default();
+    pub backend_commit: Histogram = histogram(r, "etcd_disk_backend_commit_duration_seconds",
+        "Time taken by one database commit.", 0.001, 14);
+    pub backend_snapshot: Histogram = histogram(r, "etcd_disk_backend_snapshot_duration_seconds",
+        "Time taken to create a snapshot and send it to a client.", 0.01, 17);
+    pub defrag: Histogram = histogram(r, "etcd_disk_backend_defrag_duration_seconds",
+        "Time taken to defragment the database.", 0.1, 13);
+    pub defrag_inflight: Gauge = gauge(r, "etcd_disk_defrag_inflight",
+        "1 while this member is defragmenting its database, otherwise 0.");
+    pub store_check_progress: Gauge = gauge(r, "etched_store_check_progress_ratio",
+        "Fraction of the database file that the current or most recent integrity check has read.");
+    pub store_check_completed: Gauge = gauge(r, "etched_store_check_completed_timestamp_seconds",
+        "Unix time at which the last integrity check of the database finished, or 0 if none has.");
+
+    // Keys
+    pub mvcc_put: IntCounter = counter(r, "etcd_mvcc_put_total",
+        "Put operations that this member has applied.");
+    pub mvcc_delete: IntCounter = counter(r, "etcd_mvcc_delete_total",
+        "Delete operations that this member has applied.");
+    pub mvcc_range: IntCounter = counter(r, "etcd_mvcc_range_total",
+        "Range operations that this member has executed.");
+    pub mvcc_txn: IntCounter = counter(r, "etcd_mvcc_txn_total",
+        "Transactions that this member has executed.");
+    /// Indexed by success.
+    pub range: [Histogram; 2] = by_success(&histograms(r, "etcd_server_range_duration_seconds",
+        "Time taken to execute a Range request, by outcome.", &["success"], 0.0001, 20));
+    pub hash: Histogram = histogram(r, "etcd_mvcc_hash_duration_seconds",
+        "Time taken to compute the result of a Hash request.", 0.01, 15);
+    pub hash_rev: Histogram = histogram(r, "etcd_mvcc_hash_rev_duration_seconds",
+        "Time taken to hash the keys and their history up to a revision.", 0.01, 15);
+    pub compaction_keys: IntCounter = counter(r, "etcd_debugging_mvcc_db_compaction_keys_total",
+        "Key revisions that compactions have removed.");
+    pub compaction_pause: Histogram = histogram(r, "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
+        "Time for which one compaction batch delayed other requests, in milliseconds.", 1.0, 13);
+    pub compaction_total: Histogram = histogram(r, "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
+        "Time from the start of a compaction to its end, in milliseconds.", 100.0, 14);
+    pub index_pause: Histogram = histogram(r, "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
+        "Time for which a compaction request blocked the apply loop, in milliseconds.", 0.5, 14);
+
+    // Watches
+    pub watch_control: Histogram = histogram(r, "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds",
+        "Time taken to encode watch responses that contain no events.", 0.001, 14);
+    pub watch_progress: Histogram = histogram(r, "etcd_debugging_server_watch_send_loop_progress_duration_seconds",
+        "Time taken to prepare the periodic progress notifications of a watch stream.", 0.001, 14);
+    pub watch_events: Histogram = histogram(r, "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds",
+        "Time taken to encode one batch of watch responses that contain events.", 0.001, 14);
+    pub watch_per_event: Histogram = histogram(r, "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds",
+        "Time taken to encode one batch of watch responses, divided by its number of events.",
+        0.001, 14);
+
+    // Leases
+    pub lease_granted: IntCounter = counter(r, "etcd_debugging_lease_granted_total",
+        "Leases granted.");
+    pub lease_revoked: IntCounter = counter(r, "etcd_debugging_lease_revoked_total",
+        "Leases revoked.");
+    pub lease_renewed: IntCounter = counter(r, "etcd_debugging_lease_renewed_total",
+        "Lease renewals that this member has processed as leader.");
+    pub lease_expired: IntCounter = counter(r, "etcd_debugging_server_lease_expired_total",
+        "Leases that expired because they were not renewed in time.");
+    pub lease_ttl: Histogram = histogram(r, "etcd_debugging_lease_ttl_total",
+        "TTLs of granted leases, in seconds.", 1.0, 24);
+
+    // Health and configuration
+    pub health_success: IntCounter = counter(r, "etcd_server_health_success",
+        "Requests to /health that reported a healthy member.");
+    pub health_failures: IntCounter = counter(r, "etcd_server_health_failures",
+        "Requests to /health that reported an unhealthy member.");
+    pub healthcheck: GaugeVec = gauges(r, "etcd_server_healthcheck",
+        "Latest result of each /livez and /readyz check: 1 if it passed, 0 if it failed.",
+        &["type", "name"]);
+    pub healthchecks: IntCounterVec = counters(r, "etcd_server_healthchecks_total",
+        "Runs of each /livez and /readyz check, by result.", &["type", "name", "status"]);
+    pub alarms: GaugeVec = gauges(r, "etcd_debugging_server_alarms",
+        "Active alarms, by member ID and alarm type.", &["server_id", "alarm_type"]);
+    cluster_version: GaugeVec = gauges(r, "etcd_cluster_version",
+        "1 for the current cluster version, and 0 for earlier ones. The label holds the version.",
+        &["cluster_version"]);
+    feature_gates: GaugeVec = gauges(r, "etcd_server_feature_enabled",
+        "State of each feature gate: 1 if enabled, 0 if disabled.", &["name", "stage"]);
+    scrapes_in_flight: Gauge = gauge(r, "promhttp_metric_handler_requests_in_flight",
+        "Requests to /metrics that are in progress.");
+    scrapes: IntCounterVec = counters(r, "promhttp_metric_handler_requests_total",
+        "Completed requests to /metrics, by HTTP status.", &["code"]);
 }
 
 macro_rules! states {
@@ -191,29 +255,29 @@ macro_rules! states {
 }
 
 states! {
-    has_leader = "etcd_server_has_leader", "Whether or not a leader exists. 1 is existence, 0 is not.";
-    is_leader = "etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise.";
-    is_learner = "etcd_server_is_learner", "Whether or not this member is a learner. 1 if is, 0 otherwise.";
-    committed = "etcd_server_proposals_committed_total", "Index of the last committed proposal.";
-    applied = "etcd_server_proposals_applied_total", "Index of the last applied proposal.";
-    pending = "etcd_server_proposals_pending", "Proposals that wait for their answer.";
-    quota = "etcd_server_quota_backend_bytes", "Quota in force, in bytes.";
-    db_size = "etcd_mvcc_db_total_size_in_bytes", "Size of the store's file in bytes.";
-    db_in_use = "etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the store's file that hold data.";
-    open_reads = "etcd_mvcc_db_open_read_transactions", "Readers that pin a revision.";
-    keys = "etcd_debugging_mvcc_keys_total", "Keys in the index.";
-    auth_revision = "etcd_debugging_auth_revision", "The current revision of auth store.";
-    revision = "etcd_debugging_mvcc_current_revision", "Current revision of the store.";
-    compact_revision = "etcd_debugging_mvcc_compact_revision", "Last compacted revision.";
+    has_leader = "etcd_server_has_leader", "1 if this member knows a leader, otherwise 0.";
+    is_leader = "etcd_server_is_leader", "1 if this member is the leader, otherwise 0.";
+    is_learner = "etcd_server_is_learner", "1 if this member is a learner, otherwise 0.";
+    committed = "etcd_server_proposals_committed_total", "Raft index of the last committed entry.";
+    applied = "etcd_server_proposals_applied_total", "Raft index of the last applied entry.";
+    pending = "etcd_server_proposals_pending", "Proposals that are waiting for a result.";
+    quota = "etcd_server_quota_backend_bytes", "Storage quota in bytes, or -1 if there is none.";
+    db_size = "etcd_mvcc_db_total_size_in_bytes", "Size of the database file in bytes.";
+    db_in_use = "etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the database file that are in use.";
+    open_reads = "etcd_mvcc_db_open_read_transactions", "Always 0, because etched does not count open read transactions.";
+    keys = "etcd_debugging_mvcc_keys_total", "Keys in the key index.";
+    auth_revision = "etcd_debugging_auth_revision", "Revision of the users, roles and permissions.";
+    revision = "etcd_debugging_mvcc_current_revision", "Latest revision of the key space.";
+    compact_revision = "etcd_debugging_mvcc_compact_revision", "Revision up to which the history has been compacted.";
     compaction_last = "etcd_debugging_mvcc_db_compaction_last", "Unix time of the last compaction.";
-    put_bytes = "etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values put.";
+    put_bytes = "etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values written by Put operations.";
     watch_streams = "etcd_debugging_mvcc_watch_stream_total", "Open watch streams.";
     watchers = "etcd_debugging_mvcc_watcher_total", "Open watchers.";
-    slow_watchers = "etcd_debugging_mvcc_slow_watcher_total", "Watchers that are not in step.";
-    pending_events = "etcd_debugging_mvcc_pending_events_total", "Events that wait in streams.";
-    wal_bytes = "etcd_disk_wal_write_bytes_total", "Bytes written to the write-ahead log.";
-    fd_used = "os_fd_used", "The number of used file descriptors.";
-    fd_limit = "os_fd_limit", "The file descriptor limit.";
+    slow_watchers = "etcd_debugging_mvcc_slow_watcher_total", "Watchers that have fallen behind the current revision.";
+    pending_events = "etcd_debugging_mvcc_pending_events_total", "Watch events that are queued for delivery.";
+    wal_bytes = "etcd_disk_wal_write_bytes_total", "Bytes written to the WAL.";
+    fd_used = "os_fd_used", "File descriptors that this process has open.";
+    fd_limit = "os_fd_limit", "Limit on the open file descriptors of this process.";
 }
 
 /// The values of counters that other crates keep, for one scrape.
@@ -226,322 +290,14 @@ pub struct CounterValues {
 impl Metrics {
     /// The metrics of this member, all at 0.
     pub fn new(member_id: u64) -> Self {
-        let r = &Registry::new();
-        register_constant_gauges(r, member_id);
-        received::register(r);
-        let scrapes = counters(
-            r,
-            "promhttp_metric_handler_requests_total",
-            "Total number of scrapes by HTTP status code.",
-            &["code"],
-        );
+        let registry = Registry::new();
+        register_constant_gauges(&registry, member_id);
+        received::register(&registry);
+        let metrics = Self::register(&registry);
         for code in ["200", "500", "503"] {
-            scrapes.with_label_values(&[code]);
+            metrics.scrapes.with_label_values(&[code]);
         }
-        let watch = |name: &str, help: &str| {
-            let name = format!("etcd_debugging_server_watch_send_loop_{name}_seconds");
-            histogram(r, &name, help, 0.001, 14)
-        };
-        let apply = histograms(
-            r,
-            "etcd_server_apply_duration_seconds",
-            "The latency distributions of v2 apply called by backend.",
-            &["version", "op", "success"],
-            0.0001,
-            20,
-        );
-        let range = histograms(
-            r,
-            "etcd_server_range_duration_seconds",
-            "The latency distributions of txn.Range",
-            &["success"],
-            0.0001,
-            20,
-        );
-        Self {
-            client_versions: Mutex::default(),
-            received_bytes: counter(
-                r,
-                "etcd_network_client_grpc_received_bytes_total",
-                "The total number of bytes received from grpc clients.",
-            ),
-            sent_bytes: counter(
-                r,
-                "etcd_network_client_grpc_sent_bytes_total",
-                "The total number of bytes sent to grpc clients.",
-            ),
-            requests: Default::default(),
-            request_family: histograms(
-                r,
-                "etcd_server_request_duration_seconds",
-                "Response latency distribution in seconds for each type.",
-                &["success", "type"],
-                0.001,
-                14,
-            ),
-            compaction_pause: histogram(
-                r,
-                "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-                "Bucketed histogram of db compaction pause duration.",
-                1.0,
-                13,
-            ),
-            compaction_total: histogram(
-                r,
-                "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-                "Bucketed histogram of db compaction total duration.",
-                100.0,
-                14,
-            ),
-            index_pause: histogram(
-                r,
-                "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
-                "Bucketed histogram of index compaction pause duration.",
-                0.5,
-                14,
-            ),
-            watch_control: watch(
-                "control_stream_duration",
-                "The total duration in seconds of running through the send loop control stream response.",
-            ),
-            watch_progress: watch(
-                "progress_duration",
-                "The total duration in seconds of running through the progress loop control stream response.",
-            ),
-            watch_events: watch(
-                "watch_stream_duration",
-                "The total duration in seconds of running through the send loop watch stream response all events.",
-            ),
-            watch_per_event: watch(
-                "watch_stream_duration_per_event",
-                "The average duration in seconds of running through the send loop watch stream response, per event.",
-            ),
-            stream_failures: counters(
-                r,
-                "etcd_network_server_stream_failures_total",
-                "The total number of stream failures from the local server.",
-                &["Type", "API"],
-            ),
-            read_indexes_failed: counter(
-                r,
-                "etcd_server_read_indexes_failed_total",
-                "The total number of failed read indexes seen.",
-            ),
-            slow_read_indexes: counter(
-                r,
-                "etcd_server_slow_read_indexes_total",
-                "The total number of pending read indexes not in sync with leader's or timed out read index requests.",
-            ),
-            heartbeat_send_failures: counter(
-                r,
-                "etcd_server_heartbeat_send_failures_total",
-                "The total number of leader heartbeat send failures (likely overloaded from slow disk).",
-            ),
-            learner_promote_successes: counter(
-                r,
-                "etcd_server_learner_promote_successes",
-                "The total number of successful learner promotions while this member is leader.",
-            ),
-            learner_promote_failures: counters(
-                r,
-                "etcd_server_learner_promote_failures",
-                "The total number of failed learner promotions (likely learner not ready) while this member is leader.",
-                &["Reason"],
-            ),
-            scrapes_in_flight: gauge(
-                r,
-                "promhttp_metric_handler_requests_in_flight",
-                "Current number of scrapes being served.",
-            ),
-            scrapes,
-            common_requests: Default::default(),
-            client_requests: counters(
-                r,
-                "etcd_server_client_requests_total",
-                "The total number of client requests per client version.",
-                &["type", "client_api_version"],
-            ),
-            proposals_failed: counter(
-                r,
-                "etcd_server_proposals_failed_total",
-                "The total number of failed proposals seen.",
-            ),
-            leader_changes: counter(
-                r,
-                "etcd_server_leader_changes_seen_total",
-                "The number of leader changes seen.",
-            ),
-            wal_write: histogram(
-                r,
-                "etcd_disk_wal_write_duration_seconds",
-                "The latency distributions of write called by WAL.",
-                0.001,
-                14,
-            ),
-            log_times: log_times::LogTimes::default(),
-            tick_delays: recent::RecentDurations::default(),
-            wal_fsync: histogram(
-                r,
-                "etcd_disk_wal_fsync_duration_seconds",
-                "The latency distributions of fsync called by WAL.",
-                0.001,
-                14,
-            ),
-            backend_commit: histogram(
-                r,
-                "etcd_disk_backend_commit_duration_seconds",
-                "The latency distributions of commit called by backend.",
-                0.001,
-                14,
-            ),
-            backend_snapshot: histogram(
-                r,
-                "etcd_disk_backend_snapshot_duration_seconds",
-                "The latency distribution of backend snapshots.",
-                0.01,
-                17,
-            ),
-            defrag: histogram(
-                r,
-                "etcd_disk_backend_defrag_duration_seconds",
-                "The latency distribution of backend defragmentation.",
-                0.1,
-                13,
-            ),
-            defrag_inflight: gauge(
-                r,
-                "etcd_disk_defrag_inflight",
-                "Whether or not defrag is active on the member. 1 means active, 0 means not.",
-            ),
-            store_check_progress: gauge(
-                r,
-                "etched_store_check_progress_ratio",
-                "The part of the store's file that the present or the last check has read.",
-            ),
-            store_check_completed: gauge(
-                r,
-                "etched_store_check_completed_timestamp_seconds",
-                "When the last check of the store's file ended, in seconds since 1970; 0 before the first.",
-            ),
-            common_apply: Operation::COMMON.map(|operation| {
-                SUCCESS.map(|success| apply.with_label_values(&["v3", operation, success]))
-            }),
-            apply,
-            slow_apply: counter(
-                r,
-                "etcd_server_slow_apply_total",
-                "The total number of slow apply requests (likely overloaded from slow disk).",
-            ),
-            range: SUCCESS.map(|success| range.with_label_values(&[success])),
-            hash_rev: histogram(
-                r,
-                "etcd_mvcc_hash_rev_duration_seconds",
-                "The latency distribution of storage hash by revision operation.",
-                0.01,
-                15,
-            ),
-            hash: histogram(
-                r,
-                "etcd_mvcc_hash_duration_seconds",
-                "The latency distribution of storage hash operation.",
-                0.01,
-                15,
-            ),
-            mvcc_put: counter(
-                r,
-                "etcd_mvcc_put_total",
-                "Total number of puts seen by this member.",
-            ),
-            mvcc_delete: counter(
-                r,
-                "etcd_mvcc_delete_total",
-                "Total number of deletes seen by this member.",
-            ),
-            mvcc_range: counter(
-                r,
-                "etcd_mvcc_range_total",
-                "Total number of ranges seen by this member.",
-            ),
-            mvcc_txn: counter(
-                r,
-                "etcd_mvcc_txn_total",
-                "Total number of txns seen by this member.",
-            ),
-            compaction_keys: counter(
-                r,
-                "etcd_debugging_mvcc_db_compaction_keys_total",
-                "Total number of db keys compacted.",
-            ),
-            lease_granted: counter(
-                r,
-                "etcd_debugging_lease_granted_total",
-                "The total number of granted leases.",
-            ),
-            lease_revoked: counter(
-                r,
-                "etcd_debugging_lease_revoked_total",
-                "The total number of revoked leases.",
-            ),
-            lease_renewed: counter(
-                r,
-                "etcd_debugging_lease_renewed_total",
-                "The number of renewed leases seen by the leader.",
-            ),
-            lease_expired: counter(
-                r,
-                "etcd_debugging_server_lease_expired_total",
-                "The total number of expired leases.",
-            ),
-            lease_ttl: histogram(
-                r,
-                "etcd_debugging_lease_ttl_total",
-                "Bucketed histogram of lease TTLs.",
-                1.0,
-                24,
-            ),
-            health_success: counter(
-                r,
-                "etcd_server_health_success",
-                "The total number of successful health checks",
-            ),
-            health_failures: counter(
-                r,
-                "etcd_server_health_failures",
-                "The total number of failed health checks",
-            ),
-            healthcheck: gauges(
-                r,
-                "etcd_server_healthcheck",
-                "The result of each kind of healthcheck.",
-                &["type", "name"],
-            ),
-            healthchecks: counters(
-                r,
-                "etcd_server_healthchecks_total",
-                "The total number of each kind of healthcheck.",
-                &["type", "name", "status"],
-            ),
-            alarms: gauges(
-                r,
-                "etcd_debugging_server_alarms",
-                "Alarms for every member in cluster. 1 for 'server_id' label with current ID. 2 for 'alarm_type' label with type of this alarm",
-                &["server_id", "alarm_type"],
-            ),
-            cluster_version: gauges(
-                r,
-                "etcd_cluster_version",
-                "Which version is running. 1 for 'cluster_version' label with current cluster version",
-                &["cluster_version"],
-            ),
-            feature_gates: gauges(
-                r,
-                "etcd_server_feature_enabled",
-                "Whether or not a feature is enabled. 1 is enabled, 0 is not.",
-                &["name", "stage"],
-            ),
-            states: States::new(r),
-            registry: r.clone(),
-        }
+        metrics
     }
 
     /// Counts a call from a client of `version`. Clients choose that string, so the number of label values is bounded.
@@ -624,7 +380,7 @@ impl Metrics {
             .encode(&self.registry.gather(), &mut out)
             .expect("a vector takes all, and the families are well formed");
         let mut text = String::new();
-        let help = "Total number of events sent by this member.";
+        let help = "Watch events sent to clients.";
         Family::new(&mut text, "etcd_debugging_mvcc_events_total", "counter", help)
             .sample("", totals.events);
         out.extend_from_slice(text.as_bytes());
@@ -634,26 +390,31 @@ impl Metrics {
     }
 }
 
+/// Returns the two series of a histogram whose only label is `success`.
+fn by_success(family: &HistogramVec) -> [Histogram; 2] {
+    SUCCESS.map(|success| family.with_label_values(&[success]))
+}
+
 /// Registers the gauges whose values never change, such as the member id and the server version.
 fn register_constant_gauges(r: &Registry, member_id: u64) {
     let id = format!("{member_id:x}");
     label_gauge(
         r,
         "etcd_server_id",
-        "Server or member ID in hexadecimal format.",
+        "Always 1. The label holds this member's ID in hexadecimal.",
         "server_id",
         &id,
     );
     label_gauge(
         r,
         "etcd_server_version",
-        "Which version is running. 1 for 'server_version' label with current version.",
+        "Always 1. The label holds the etcd version that this server is compatible with.",
         "server_version",
         ETCD_VERSION,
     );
     gauge(
         r,
         "etcd_server_snapshot_apply_in_progress_total",
-        "1 if the server is applying the incoming snapshot. 0 if none.",
+        "Always 0, because etched installs a received snapshot by restarting the member.",
     );
 }

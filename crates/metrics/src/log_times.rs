@@ -30,11 +30,11 @@ impl LogTimes {
     pub fn render(&self, text: &mut String, now: Instant) {
         let writing_since = *self.writing_since.lock();
         let pending = writing_since.map_or(Duration::ZERO, |since| now.duration_since(since));
-        let help = "For how long the current write and sync of the log has run.";
+        let help = "How long the current WAL write and fsync have been running.";
         Family::new(text, "etched_wal_write_pending_seconds", "gauge", help)
             .sample("", pending.as_secs_f64());
         if let Some(median) = self.syncs.median(now) {
-            let help = "The median of the last syncs of the log.";
+            let help = "Median duration of the most recent WAL fsyncs.";
             Family::new(text, "etched_wal_recent_sync_seconds", "gauge", help)
                 .sample("", median.as_secs_f64());
         }

@@ -43,7 +43,7 @@ fn histogram<const N: usize>(
 pub fn render_known_peers(text: &mut String, own: u64, cluster: &Cluster) {
     let members = cluster.members.keys().map(|id| (id, 1));
     let removed = cluster.removed.iter().map(|id| (id, 0));
-    let help = "The current number of known peers.";
+    let help = "1 for each current member of the cluster, and 0 for each removed member.";
     let mut family = network_family(text, "known_peers", "gauge", help);
     for (id, known) in members.chain(removed) {
         family.sample(&format!("Local=\"{own:x}\",Remote=\"{id:x}\""), known);
@@ -57,12 +57,14 @@ fn render_segments(text: &mut String, peers: &[(u64, Arc<PeerMetrics>)]) {
     let counters: [(&str, &str, Pick); 2] = [
         (
             "etched_peer_sent_segments_total",
-            "TCP segments with raft messages for a peer.",
+            "TCP segments with raft messages sent to each peer.",
             |peer| peer.sent_segments.value(),
         ),
-        ("etched_peer_lost_segments_total", "TCP segments that did not reach a peer.", |peer| {
-            peer.lost_segments.value()
-        }),
+        (
+            "etched_peer_lost_segments_total",
+            "TCP segments that were lost on the way to each peer.",
+            |peer| peer.lost_segments.value(),
+        ),
     ];
     for (name, help, pick) in counters {
         let mut family = Family::new(text, name, "counter", help);
@@ -78,14 +80,15 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
     let between = |id: u64| format!("Local=\"{own:x}\",Remote=\"{id:x}\"");
     let to = |id: u64| format!("To=\"{id:x}\"");
     let from = |id: u64| format!("From=\"{id:x}\"");
-    let help = "The current number of active peer connections.";
+    let help = "1 while the connection to the peer is active, otherwise 0.";
     let mut family = network_family(text, "active_peers", "gauge", help);
     for (id, peer) in &peers {
         if let Some(active) = peer.active.value() {
             family.sample(&between(*id), active);
         }
     }
-    let help = "Another member from which this one cannot open its raft stream, and the cause.";
+    let help =
+        "1 for each peer whose raft stream this member cannot open. A label gives the cause.";
     let mut family = Family::new(text, "etched_peer_stream_failed", "gauge", help);
     for (id, peer) in &peers {
         if let Some(cause) = *peer.stream_failure.lock() {
@@ -93,24 +96,24 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
         }
     }
     render_segments(text, &peers);
-    let help = "The total number of disconnected peers.";
+    let help = "Times that the connection to each peer was lost.";
     let mut family = network_family(text, "disconnected_peers_total", "counter", help);
     for (id, peer) in &peers {
         count(&mut family, &between(*id), peer.disconnected.value());
     }
     let counters: [(&str, &str, bool, Pick); 3] = [
-        ("peer_sent_bytes_total", "The total number of bytes sent to peers.", true, |peer| {
+        ("peer_sent_bytes_total", "Bytes of raft messages sent to each peer.", true, |peer| {
             peer.sent_bytes.value()
         }),
         (
             "peer_received_bytes_total",
-            "The total number of bytes received from peers.",
+            "Bytes of raft messages received from each peer.",
             false,
             |peer| peer.received_bytes.value(),
         ),
         (
             "peer_sent_failures_total",
-            "The total number of send failures from peers.",
+            "Raft messages that could not be sent to each peer.",
             true,
             |peer| peer.sent_failures.value(),
         ),
@@ -121,7 +124,7 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
             count(&mut family, &if sent { to(*id) } else { from(*id) }, pick(peer));
         }
     }
-    let help = "The total number of receive failures from peers.";
+    let help = "Messages from each peer that were dropped or invalid.";
     let mut family = network_family(text, "peer_received_failures_total", "counter", help);
     for (id, peer) in &peers {
         count(&mut family, &from(*id), peer.received_failures.value());
@@ -129,7 +132,7 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
     for (address, requests) in metrics.bad_requests() {
         count(&mut family, &format!("From=\"{address}\""), requests);
     }
-    let help = "Round-Trip-Time histogram between peers";
+    let help = "Smoothed round-trip time to each peer.";
     let mut family = network_family(text, "peer_round_trip_time_seconds", "histogram", help);
     for (id, peer) in &peers {
         histogram(&mut family, &to(*id), &peer.round_trips, ROUND_TRIP_BUCKETS);
@@ -146,20 +149,17 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
 type Names = [(&'static str, &'static str); 4];
 
 const SENT: Names = [
-    ("snapshot_send_success", "Total number of successful snapshot sends"),
-    ("snapshot_send_failures", "Total number of snapshot send failures"),
-    ("snapshot_send_inflights_total", "Total number of inflight snapshot sends"),
-    ("snapshot_send_total_duration_seconds", "Total latency distributions of v3 snapshot sends"),
+    ("snapshot_send_success", "Snapshots sent successfully to each peer."),
+    ("snapshot_send_failures", "Failed attempts to send a snapshot to each peer."),
+    ("snapshot_send_inflights_total", "Snapshots currently being sent to each peer."),
+    ("snapshot_send_total_duration_seconds", "Time taken to send a snapshot to a peer."),
 ];
 
 const RECEIVED: Names = [
-    ("snapshot_receive_success", "Total number of successful snapshot receives"),
-    ("snapshot_receive_failures", "Total number of snapshot receive failures"),
-    ("snapshot_receive_inflights_total", "Total number of inflight snapshot receives"),
-    (
-        "snapshot_receive_total_duration_seconds",
-        "Total latency distributions of v3 snapshot receives",
-    ),
+    ("snapshot_receive_success", "Snapshots received successfully from each peer."),
+    ("snapshot_receive_failures", "Failed attempts to receive a snapshot from each peer."),
+    ("snapshot_receive_inflights_total", "Snapshots currently being received from each peer."),
+    ("snapshot_receive_total_duration_seconds", "Time taken to receive a snapshot from a peer."),
 ];
 
 fn render_snapshots(

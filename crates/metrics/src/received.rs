@@ -11,11 +11,11 @@ use prometheus::{Histogram, Registry};
 use super::make::{REGISTERED_ONCE, unregistered_histogram};
 
 static SAVE: LazyLock<Histogram> = LazyLock::new(|| {
-    let help = "The total latency distributions of v3 snapshot save";
+    let help = "Time taken to receive a snapshot and store it on disk.";
     unregistered_histogram("etcd_snap_db_save_total_duration_seconds", help, 0.1, 10)
 });
 static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
-    let help = "The latency distributions of fsyncing .snap.db file";
+    let help = "Time taken by the final, synced commit of a received snapshot.";
     unregistered_histogram("etcd_snap_db_fsync_duration_seconds", help, 0.001, 14)
 });
 

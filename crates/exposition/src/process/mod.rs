@@ -57,31 +57,39 @@ impl Process {
         };
         add(
             "process_cpu_seconds_total",
-            "Total user and system CPU time spent in seconds.",
+            "CPU time that this process has used, in user and kernel mode.",
             self.cpu_seconds,
         );
-        add("process_max_fds", "Maximum number of open file descriptors.", self.max_fds);
+        add("process_max_fds", "Limit on the open file descriptors of this process.", self.max_fds);
         add(
             "process_network_receive_bytes_total",
-            "Number of bytes received by the process over the network.",
+            "Bytes received in the network namespace of this process.",
             self.network.0 as f64,
         );
         add(
             "process_network_transmit_bytes_total",
-            "Number of bytes sent by the process over the network.",
+            "Bytes sent in the network namespace of this process.",
             self.network.1 as f64,
         );
-        add("process_open_fds", "Number of open file descriptors.", self.open_fds);
-        add("process_resident_memory_bytes", "Resident memory size in bytes.", self.resident);
+        add("process_open_fds", "File descriptors that this process has open.", self.open_fds);
+        add(
+            "process_resident_memory_bytes",
+            "Physical memory that this process occupies (RSS).",
+            self.resident,
+        );
         add(
             "process_start_time_seconds",
-            "Start time of the process since unix epoch in seconds.",
+            "Unix time at which this process started.",
             self.start_time,
         );
-        add("process_virtual_memory_bytes", "Virtual memory size in bytes.", self.virtual_memory);
+        add(
+            "process_virtual_memory_bytes",
+            "Size of the address space of this process.",
+            self.virtual_memory,
+        );
         add(
             "process_virtual_memory_max_bytes",
-            "Maximum amount of virtual memory available in bytes.",
+            "Limit on the address space of this process.",
             self.virtual_memory_max,
         );
     }

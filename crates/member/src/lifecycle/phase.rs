@@ -174,8 +174,13 @@ impl Phase {
     /// Appends the metric of the state, in the text format of Prometheus.
     pub fn render(self, text: &mut String) {
         let (state, reason, _) = self.describe();
-        Family::new(text, "etched_member_state", "gauge", "What this member is doing, and why.")
-            .sample(&format!("reason=\"{reason}\",state=\"{state}\""), 1);
+        Family::new(
+            text,
+            "etched_member_state",
+            "gauge",
+            "Always 1. The labels give the state of this member and the reason for it.",
+        )
+        .sample(&format!("reason=\"{reason}\",state=\"{state}\""), 1);
     }
 
     /// The labels of the state and of its reason, and what follows "this member" in a sentence.

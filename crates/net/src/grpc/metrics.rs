@@ -91,23 +91,22 @@ impl MethodCounters {
         self.render_family(
             text,
             "started_total",
-            "Total number of RPCs started on the server.",
+            "gRPC calls that have started, by method.",
             |c| &c.started,
         );
         self.render_family(
             text,
             "msg_received_total",
-            "Total number of RPC stream messages received on the server.",
+            "gRPC request messages received, by method.",
             |c| &c.received,
         );
         self.render_family(
             text,
             "msg_sent_total",
-            "Total number of gRPC stream messages sent by the server.",
+            "gRPC response messages sent, by method.",
             |c| &c.sent,
         );
-        let help =
-            "Total number of RPCs completed on the server, regardless of success or failure.";
+        let help = "gRPC calls that have finished, by method and status code.";
         let mut handled = Family::new(text, "grpc_server_handled_total", "counter", help);
         for (counters, labels) in self.labelled() {
             for (code, count) in CODES.iter().zip(&counters.handled) {
@@ -136,7 +135,7 @@ impl MethodCounters {
     }
 
     fn render_handling(&self, text: &mut String) {
-        let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
+        let help = "Time from the start of a gRPC call to its end, by method.";
         let mut family = Family::new(text, "grpc_server_handling_seconds", "histogram", help);
         for (counters, labels) in self.labelled() {
             let mut count = 0;

@@ -24,13 +24,18 @@ impl Metrics {
         let saved = self.coalesced_events.load(Ordering::Relaxed) as f64;
         // There is no cache, so its counters stay 0.
         for (name, help, kind, value) in [
-            ("cache_hits_total", "Total number of cache hits", "gauge", 0.0),
-            ("cache_keys_total", "Total number of keys/ranges cached", "gauge", 0.0),
-            ("cache_misses_total", "Total number of cache misses", "gauge", 0.0),
-            ("events_coalescing_total", "Total number of events coalescing", "counter", saved),
+            ("cache_hits_total", "Always 0, because this proxy has no cache.", "gauge", 0.0),
+            ("cache_keys_total", "Always 0, because this proxy has no cache.", "gauge", 0.0),
+            ("cache_misses_total", "Always 0, because this proxy has no cache.", "gauge", 0.0),
+            (
+                "events_coalescing_total",
+                "Watch responses that the cluster did not have to send, because clients share watches.",
+                "counter",
+                saved,
+            ),
             (
                 "watchers_coalescing_total",
-                "Total number of current watchers coalescing",
+                "Watchers that currently share another watcher's upstream watch.",
                 "gauge",
                 coalesced_watchers as f64,
             ),

@@ -132,13 +132,13 @@ impl RepairState {
 /// The metrics of repairs, in the text format of Prometheus.
 pub fn metrics(past: &[PastRepair], is_in_progress: bool) -> String {
     let mut text = String::new();
-    let help = "Whether this member is being repaired, or waits for that.";
+    let help = "1 if this member is being repaired or is waiting for a repair, otherwise 0.";
     Family::new(&mut text, "etched_repair_in_progress", "gauge", help)
         .sample("", u8::from(is_in_progress));
-    let help = "When this member was last repaired, in seconds since 1970; 0 is never.";
+    let help = "Unix time of this member's last repair, or 0 if it was never repaired.";
     Family::new(&mut text, "etched_last_repair_timestamp_seconds", "gauge", help)
         .sample("", past.last().map_or(0, |repair| repair.time));
-    let help = "The repairs in the history of this data directory.";
+    let help = "Repairs recorded in this data directory, by kind of damage.";
     let mut repairs = Family::new(&mut text, "etched_repairs_total", "counter", help);
     for kind in DamageKind::ALL {
         let count = past.iter().filter(|repair| repair.kind == kind).count();
@@ -150,8 +150,7 @@ pub fn metrics(past: &[PastRepair], is_in_progress: bool) -> String {
 /// Appends the free space metric. `u64::MAX` means that the volume reports no size, and appends nothing.
 pub fn render_free_space(text: &mut String, bytes: u64) {
     if bytes != u64::MAX {
-        let help =
-            "Free bytes on the volume of the store or of the write-ahead log, whichever has less.";
+        let help = "Free bytes on the database volume or the WAL volume, whichever has fewer.";
         Family::new(text, "etched_disk_available_bytes", "gauge", help).sample("", bytes);
     }
 }

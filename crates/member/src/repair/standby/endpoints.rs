@@ -64,7 +64,7 @@ impl StandbyEndpoints {
             &mut text,
             "etcd_server_has_leader",
             "gauge",
-            "A member in standby has no leader.",
+            "1 if this member knows a leader, otherwise 0.",
         )
         .sample("", 0);
         text
