@@ -30,12 +30,12 @@ func (c *Case) utl(step string, args ...string) {
 	_ = command.Run()
 	text := stdout.String() + "stderr:\n" + stderr.String()
 	text = regexp.MustCompile(`(?m)^.*\tinfo\t.*\n|^info\t.*\n`).ReplaceAllString(text, "")
-	text = strings.ReplaceAll(strings.ReplaceAll(text, "etchedutl", "etcdutl"), "etched directory", "etcd directory")
-	// The help of etchedutl has a description before etcdutl's text, and examples after it.
+	text = strings.ReplaceAll(text, "etchedutl", "etcdutl")
+	// The help of etchedutl has a description before the usage, and examples after it.
 	if args[len(args)-1] == "--help" {
 		text = regexp.MustCompile(`(?s)^.*?\n\n(Usage:\n.*\n)\nExamples:\n(  [^\n]*\n)+`).ReplaceAllString(text, "$1")
 	}
-	text = strings.ReplaceAll(text, "in use by etched", "in use by etcd")
+	text = harness.WithoutDescriptions(text)
 	c.Notef(step, "%s\nexit code %d", text, command.ProcessState.ExitCode())
 }
 

@@ -64,14 +64,14 @@ func TestAGatewayIsRefusedInTheWordsOfEtcd(t *testing.T) {
 }
 
 // refusedAlike runs each line with both programs, in a network of its own, where names are looked up. They must print the
-// same, and end with the same code.
+// same, except for the descriptions in the help, and end with the same code.
 func refusedAlike(t *testing.T, lines ...string) {
 	t.Helper()
 	WithNames(t, func(*Names) {
 		for _, line := range lines {
 			say := func(kind Kind) string {
 				run := Refused(t, kind, nil, strings.Fields(line)...)
-				return fmt.Sprintf("exit code %d\n%s", run.Code, said(run))
+				return fmt.Sprintf("exit code %d\n%s", run.Code, WithoutDescriptions(said(run)))
 			}
 			if etcd, etched := say(Etcd), say(Etched); etcd != etched {
 				t.Errorf("%s\nETCD:\n%s\nETCHED:\n%s", line, etcd, etched)

@@ -41,6 +41,36 @@ pub enum Kind {
     Switch,
 }
 
+/// Declares flags, one per row: `CONSTANT = "name", Kind, "default", "help";`.
+///
+/// An optional first line, `const LIST;`, also declares an array of all rows, in order. In such a table, a row that
+/// consists only of a constant adds a flag that is declared elsewhere.
+#[macro_export]
+macro_rules! flags {
+    (@row $vis:vis $constant:ident) => {};
+    (@row $(#[$doc:meta])* $vis:vis $constant:ident = $name:literal, $kind:ident, $default:literal, $help:literal) => {
+        $(#[$doc])*
+        $vis const $constant: $crate::cobra::Flag = $crate::cobra::Flag {
+            name: $name,
+            short: None,
+            kind: $crate::cobra::Kind::$kind,
+            default: $default,
+            help: $help,
+        };
+    };
+    (
+        $(#[$list_doc:meta])* $list_vis:vis const $list:ident;
+        $($(#[$doc:meta])* $vis:vis $constant:ident $(= $name:literal, $kind:ident, $default:literal, $help:literal)?;)+
+    ) => {
+        $($crate::flags!(@row $(#[$doc])* $vis $constant $(= $name, $kind, $default, $help)?);)+
+        $(#[$list_doc])*
+        $list_vis const $list: [$crate::cobra::Flag; [$($constant),+].len()] = [$($constant),+];
+    };
+    ($($(#[$doc:meta])* $vis:vis $constant:ident = $name:literal, $kind:ident, $default:literal, $help:literal;)+) => {
+        $($crate::flags!(@row $(#[$doc])* $vis $constant = $name, $kind, $default, $help);)+
+    };
+}
+
 /// What is wrong with an argument, in cobra's words.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the texts say what each variant is")]
@@ -190,8 +220,8 @@ impl ParsedArguments {
     }
 }
 
-/// The prefix of the help text of a flag that etched adds to a command of etcd. The usage text of such a command stays
-/// etcd's, so only the manual page and the completion list the flag.
+/// The prefix of the help text of a flag that etched adds to a command of etcd. The usage text of such a command lists
+/// only etcd's flags, so this flag appears only in the manual page and in completions.
 const ETCHED_ONLY_PREFIX: &str = "Only in etched:";
 
 /// Formats one line per flag, sorted by name. `command` is the name that the `--help` line mentions.
@@ -199,7 +229,7 @@ pub fn format_flags(flags: &[Flag], command: Option<&str>) -> String {
     let mut lines: Vec<_> =
         flags.iter().filter(|flag| !flag.help.starts_with(ETCHED_ONLY_PREFIX)).map(line).collect();
     if let Some(command) = command {
-        lines.push(("help", "  -h, --help".to_owned(), format!("help for {command}")));
+        lines.push(("help", "  -h, --help".to_owned(), format!("Show help for {command}")));
     }
     lines.sort_by_key(|(name, ..)| *name);
     let width = lines.iter().map(|(_, start, _)| start.len()).max().unwrap_or_default();
@@ -240,13 +270,18 @@ mod tests {
 
     const NAME: Flag =
         Flag { name: "name", short: Some('n'), kind: Kind::Text, default: "x", help: "" };
-    const COUNT: Flag =
-        Flag { name: "count", short: None, kind: Kind::Number, default: "0", help: "" };
-    const ON: Flag = Flag { name: "on", short: None, kind: Kind::Switch, default: "", help: "" };
+
+    flags! {
+        const FLAGS;
+
+        NAME;
+        COUNT = "count", Number, "0", "";
+        ON = "on", Switch, "", "";
+    }
 
     fn parse(line: &str) -> Result<ParsedArguments, ArgumentError> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        ParsedArguments::parse(&words, &[NAME, COUNT, ON])
+        ParsedArguments::parse(&words, &FLAGS)
     }
 
     #[test]

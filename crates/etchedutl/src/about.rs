@@ -67,14 +67,14 @@ fn add(command: &Command, at: &str, places: &mut Vec<CompletionContext>) {
 
 /// The manual page.
 pub(crate) fn manual(root: &Command) -> String {
-    let page = Page::new(TOOL, "the offline tool of the key-value server etched")
+    let page = Page::new(TOOL, "administer etched and etcd clusters and their data")
         .section("SYNOPSIS")
         .preformatted(&format!("{TOOL} COMMAND [flags]"))
         .section("DESCRIPTION")
-        .paragraph("The commands work on snapshots, data directories and backups. Some of them connect to a cluster.")
+        .paragraph("etchedutl works with snapshots, data directories and backups. Some commands also connect to a running cluster.")
         .section("COMMANDS");
     let page = root.subcommands.iter().fold(page, |page, command| describe(page, command, ""));
-    let page = GLOBAL.iter().fold(page.section("OPTIONS OF ALL COMMANDS"), option);
+    let page = GLOBAL.iter().fold(page.section("GLOBAL OPTIONS"), option);
     let exit = |page: Page, (code, meaning): &(u8, &str)| page.entry(&code.to_string(), meaning);
     let page = EXIT_CODES.iter().fold(page.section("EXIT STATUS"), exit);
     page.section("SEE ALSO").paragraph("etched(1)").into_text()

@@ -5,7 +5,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_cli::flags;
 use etched_cli::go_values::{GoDuration, parse_bool};
 use etched_client::endpoint::Endpoint;
 use etched_client::srv::clients::find_client_urls;
@@ -15,73 +16,45 @@ use etched_server::TlsInfo;
 use crate::Failure;
 use crate::usage::concat_flags;
 
-const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default: "", help }
-}
-
 /// etcdctl's default.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
-const ENDPOINTS: Flag = flag(
-    "endpoints",
-    Kind::Texts,
-    "gRPC endpoints of the cluster (default: 127.0.0.1:2379, but none for backup verify)",
-);
-const DOMAIN: Flag =
-    flag("discovery-srv", Kind::Text, "domain whose SRV records name the endpoints");
-const SERVICE: Flag =
-    flag("discovery-srv-name", Kind::Text, "with --discovery-srv: suffix of the service names");
-const CA: Flag = flag(
-    "cacert",
-    Kind::Text,
-    "verify certificates of TLS-enabled secure servers using this CA bundle",
-);
-const CERT: Flag =
-    flag("cert", Kind::Text, "identify secure client using this TLS certificate file");
-const KEY: Flag = flag("key", Kind::Text, "identify secure client using this TLS key file");
-const SKIP_VERIFY: Flag = flag(
-    "insecure-skip-tls-verify",
-    Kind::Switch,
-    "do not check the server's certificate (only for tests)",
-);
-const INSECURE: Flag = flag(
-    "insecure-transport",
-    Kind::Switch,
-    "with =false, endpoints without a scheme use TLS also without --cacert or --cert",
-);
-const USER: Flag = flag("user", Kind::Text, "username[:password] for authentication");
-const PASSWORD: Flag = flag(
-    "password",
-    Kind::Text,
-    "password of --user. Use ETCDCTL_PASSWORD instead, so that other users of this machine cannot see it",
-);
-const DIAL_TIMEOUT: Flag =
-    flag("dial-timeout", Kind::Duration, "time limit for a connection (default 5s)");
-const COMMAND_TIMEOUT: Flag = flag(
-    "command-timeout",
-    Kind::Duration,
-    "time limit for a short request (default 10s, and 30s in the console)",
-);
-const KEEPALIVE_TIME: Flag =
-    flag("keepalive-time", Kind::Duration, "time between two pings (default 10s)");
-const KEEPALIVE_TIMEOUT: Flag =
-    flag("keepalive-timeout", Kind::Duration, "time limit for a ping (default 30s)");
+flags! {
+    /// The flags that locate the cluster.
+    const LOCATION;
 
-/// The flags for a command that gets its endpoints in another way.
-pub(crate) const CONNECTION: [Flag; 11] = [
-    CA,
-    CERT,
-    KEY,
-    SKIP_VERIFY,
-    INSECURE,
-    USER,
-    PASSWORD,
-    DIAL_TIMEOUT,
-    COMMAND_TIMEOUT,
-    KEEPALIVE_TIME,
-    KEEPALIVE_TIMEOUT,
-];
-pub(crate) const FLAGS: [Flag; 14] = concat_flags(&[&[ENDPOINTS, DOMAIN, SERVICE], &CONNECTION]);
+    ENDPOINTS = "endpoints", Texts, "",
+        "Client addresses of the cluster, separated by commas (default: 127.0.0.1:2379, except for backup verify)";
+    DOMAIN = "discovery-srv", Text, "", "DNS domain whose SRV records list the endpoints";
+    SERVICE = "discovery-srv-name", Text, "",
+        "With --discovery-srv: suffix to append to the SRV service names";
+}
+
+flags! {
+    /// The flags for a command that gets its endpoints in another way.
+    pub(crate) const CONNECTION;
+
+    CA = "cacert", Text, "", "File of CA certificates used to verify the server";
+    CERT = "cert", Text, "", "Client certificate file to present to the server";
+    KEY = "key", Text, "", "Private key file for --cert";
+    SKIP_VERIFY = "insecure-skip-tls-verify", Switch, "",
+        "Accept any server certificate; this is insecure, so use it only in tests";
+    INSECURE = "insecure-transport", Switch, "",
+        "Set to false to use TLS for endpoints without a scheme, even without --cacert or --cert";
+    USER = "user", Text, "", "User to log in as, written as NAME or NAME:PASSWORD";
+    PASSWORD = "password", Text, "",
+        "Password for --user. Prefer ETCDCTL_PASSWORD, because other users of this machine can see command lines";
+    DIAL_TIMEOUT = "dial-timeout", Duration, "",
+        "Timeout for establishing a connection (default 5s)";
+    COMMAND_TIMEOUT = "command-timeout", Duration, "",
+        "Timeout for a short request (default 10s, or 30s in the console)";
+    KEEPALIVE_TIME = "keepalive-time", Duration, "",
+        "Interval between keepalive pings, at least 10s (default 10s)";
+    KEEPALIVE_TIMEOUT = "keepalive-timeout", Duration, "",
+        "Timeout for the response to a keepalive ping (default 30s)";
+}
+
+pub(crate) const FLAGS: [Flag; 14] = concat_flags(&[&LOCATION, &CONNECTION]);
 
 /// The cluster that the flags name, or the one at etcdctl's default address.
 pub(crate) fn client_config(given: &ParsedArguments) -> Result<ClientConfig, Failure> {

@@ -9,100 +9,47 @@ use etched_server::Offline;
 
 use crate::Failure;
 use crate::output::Format;
-use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT};
+use crate::usage::{Command, GLOBAL, HELP_FLAG, TOOL, WRITE_OUT, command};
 use crate::{about, backup, cluster, console, migrate, offline, recover, restore, status};
 use etched_cli::cobra::{ArgumentError, Flag, ParsedArguments};
 use etched_cli::completion::SHELLS;
 use etched_cli::spelling::nearest;
 
-const STATUS: Command = Command {
-    usage_line: "status <filename>",
-    about: "Gets backend snapshot status of a given file",
-    flags: &[],
-    subcommands: &[],
-    valid_arguments: &[],
-};
-const RESTORE: Command = Command {
-    usage_line: "restore <filename> --data-dir {output dir} [options]",
-    about: "Restores an etcd member snapshot to an etched directory",
-    flags: &restore::FLAGS,
-    subcommands: &[],
-    valid_arguments: &[],
-};
+const STATUS: Command =
+    command("status <filename>", "Show the hash, revision and size of a snapshot", &[]);
+const RESTORE: Command = command(
+    "restore <filename> --data-dir {output dir} [options]",
+    "Create a data directory from a snapshot",
+    &restore::FLAGS,
+);
 const SNAPSHOT: Command = Command {
-    usage_line: "snapshot <subcommand>",
-    about: "Manages etcd node snapshots",
-    flags: &[],
     subcommands: &[RESTORE, STATUS],
-    valid_arguments: &[],
+    ..command("snapshot <subcommand>", "Inspect or restore a snapshot file", &[])
 };
-const HASH_KV: Command = Command {
-    usage_line: "hashkv <filename>",
-    about: "Prints the KV history hash of a given file",
-    flags: &offline::HASH_KV_FLAGS,
-    subcommands: &[],
-    valid_arguments: &[],
-};
-const DEFRAG: Command = Command {
-    usage_line: "defrag",
-    about: "Defragments the data directory of a stopped member",
-    flags: &offline::DEFRAG_FLAGS,
-    subcommands: &[],
-    valid_arguments: &[],
-};
-const VERSION: Command = Command {
-    usage_line: "version",
-    about: "Prints the version of etchedutl",
-    flags: &[],
-    subcommands: &[],
-    valid_arguments: &[],
-};
-const HELP: Command = Command {
-    usage_line: "help",
-    about: "Help about any command",
-    flags: &[],
-    subcommands: &[],
-    valid_arguments: &[],
-};
+const HASH_KV: Command = command(
+    "hashkv <filename>",
+    "Hash the keys and their history in a snapshot or database file",
+    &offline::HASH_KV_FLAGS,
+);
+const DEFRAG: Command =
+    command("defrag", "Shrink the database file of a stopped member", &offline::DEFRAG_FLAGS);
+const VERSION: Command = command("version", "Show version information", &[]);
+const HELP: Command = command("help", "Show the help for a command", &[]);
 const COMPLETION: Command = Command {
-    usage_line: "completion [bash|zsh|fish|powershell]",
-    about: "Generate completion script",
-    flags: &[],
-    subcommands: &[],
     valid_arguments: &SHELLS,
+    ..command("completion [bash|zsh|fish|powershell]", "Print a shell completion script", &[])
 };
-const CONSOLE: Command = Command {
-    usage_line: "console",
-    about: "Opens a page that shows the data of a running cluster",
-    flags: &console::FLAGS,
-    subcommands: &[],
-    valid_arguments: &[],
-};
-const MIGRATE: Command = Command {
-    usage_line: "migrate",
-    about: "Moves data between etcd and etched",
-    flags: &migrate::FLAGS,
-    subcommands: &[],
-    valid_arguments: &[],
-};
-const RECOVER: Command = Command {
-    usage_line: "recover <directory>... [--apply --data-dir {output dir}]",
-    about: "Finds the most advanced of the data directories that are left after the loss of a quorum",
-    flags: &recover::FLAGS,
-    subcommands: &[],
-    valid_arguments: &[],
-};
-const CLUSTER_STATUS: Command = Command {
-    usage_line: "status",
-    about: "Says what is wrong with a running cluster, and what to do",
-    flags: &status::FLAGS,
-    subcommands: &[],
-    valid_arguments: &[],
-};
+const CONSOLE: Command =
+    command("console", "Browse a running cluster in a web browser", &console::FLAGS);
+const MIGRATE: Command = command("migrate", "Move data between etcd and etched", &migrate::FLAGS);
+const RECOVER: Command = command(
+    "recover <directory>... [--apply --data-dir {output dir}]",
+    "Find the most up-to-date data directory after a loss of quorum",
+    &recover::FLAGS,
+);
+const CLUSTER_STATUS: Command =
+    command("status", "Diagnose a running cluster, and suggest what to do", &status::FLAGS);
 const ROOT: Command = Command {
-    usage_line: TOOL,
-    about: "",
-    flags: &[],
     subcommands: &[
         backup::BACKUP,
         cluster::CLUSTER,
@@ -117,7 +64,7 @@ const ROOT: Command = Command {
         CLUSTER_STATUS,
         VERSION,
     ],
-    valid_arguments: &[],
+    ..command(TOOL, "", &[])
 };
 
 /// Runs the command of these arguments, and returns its output.
@@ -311,7 +258,7 @@ mod tests {
         assert_eq!(run_line("snap stat --help").unwrap(), STATUS.help("etchedutl snapshot"));
         assert_eq!(run_line("-w json snapshot").unwrap(), SNAPSHOT.usage("etchedutl"));
         assert!(STATUS.usage("etchedutl snapshot").starts_with(
-            "Usage:\n  etchedutl snapshot status <filename> [flags]\n\nFlags:\n  -h, --help   help"
+            "Usage:\n  etchedutl snapshot status <filename> [flags]\n\nFlags:\n  -h, --help   Show"
         ));
     }
 

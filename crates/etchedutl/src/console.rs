@@ -6,29 +6,27 @@
 use std::io::Write as _;
 use std::sync::Once;
 
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_cli::flags;
 use etched_console::{Settings, run as serve};
 
 use crate::backup::{IDENTITY, identities};
 use crate::usage::concat_flags;
 use crate::{Failure, access};
 
-const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default: "", help }
+flags! {
+    const OWN_FLAGS;
+
+    BACKUP = "backup", Text, "",
+        "Backup of the cluster from which to read compacted revisions: a directory, or an s3://, gs:// or az:// URL";
+    IDENTITY;
+    PORT = "port", Number32, "",
+        "Port on 127.0.0.1 at which to serve the console (default: any free port)";
+    WRITE = "write", Switch, "", "Allow the console to modify and delete keys";
 }
 
-const PORT: Flag =
-    flag("port", Kind::Number32, "port of the page on 127.0.0.1 (default any free port)");
-const BACKUP: Flag = flag(
-    "backup",
-    Kind::Text,
-    "place of a backup of the cluster, to show compacted revisions too: a folder, or s3://, gs:// or az://",
-);
-const WRITE: Flag = flag("write", Kind::Switch, "allow the page to change and delete keys");
-
 /// The command's flags.
-pub(crate) const FLAGS: [Flag; 18] =
-    concat_flags(&[&[BACKUP, IDENTITY, PORT, WRITE], &access::FLAGS]);
+pub(crate) const FLAGS: [Flag; 18] = concat_flags(&[&OWN_FLAGS, &access::FLAGS]);
 
 /// Serves the page until the process ends.
 ///

@@ -4,37 +4,37 @@
 const TEXTS: &[(&str, &str, &[&str])] = &[
     (
         "",
-        "Works on snapshots, data directories and backups of etched and of etcd, and shows a cluster in a\nbrowser. It has the commands of etcdutl. To read and write keys, use etcdctl.",
+        "Works with the snapshots, data directories and backups of etched and etcd, and inspects running\nclusters. It includes the commands of etcdutl. To read and write keys, use etcdctl.",
         &["console", "snapshot status snapshot.db"],
     ),
     (
         "backup",
-        "Stores every revision of a running etcd or etched, and restores any point in time. The location of\na backup is a folder, or a prefix in an object store.",
+        "Stores every revision of a running etcd or etched cluster, so that you can restore any point in\ntime. A backup is kept in a directory, or under a prefix in an object store.",
         &["backup run --to /var/backups/etcd", "backup list --from /var/backups/etcd"],
     ),
     (
         "backup diff",
-        "Lists the keys that were created, changed or deleted between two points in time or revisions.\nWithout a second one, it compares with the end of the backup.",
+        "Lists the keys that were created, modified or deleted between two points in time or two revisions.\nIf you give only one, it is compared with the end of the backup.",
         &["backup diff '5m ago' --prefix /shop/ --from /var/backups/etcd"],
     ),
     (
         "backup history",
-        "Shows each change of one key that the backup has, also those that the cluster has compacted.",
+        "Shows every change to one key in the backup, including changes that the cluster has compacted.",
         &["backup history /shop/color --from /var/backups/etcd"],
     ),
     (
         "backup list",
-        "Shows the timelines of a backup, with the revisions and times that can be restored.",
+        "Shows the timelines in a backup, with the revisions and times that can be restored.",
         &["backup list --from /var/backups/etcd"],
     ),
     (
         "backup prune",
-        "Removes old data. It keeps each revision of the last hours, and one state of each of the last days.",
+        "Removes old data from a backup. It keeps every revision from recent hours, and one restore point for\neach recent day.",
         &["backup prune --from /var/backups/etcd --keep-hourly 48 --keep-daily 30 --dry-run"],
     ),
     (
         "backup restore",
-        "Restores a point in time into a new data directory or a snapshot file. With --prefix or --only-key,\nit shows which keys of the running cluster differ, and changes them only with --apply.",
+        "Restores a point in time to a new data directory or a snapshot file. With --prefix or --only-key, it\nshows which keys differ in the running cluster, and restores them only if you add --apply.",
         &[
             "backup restore --at '5m ago' --from /var/backups/etcd --data-dir restored.etcd",
             "backup restore --at '5m ago' --from /var/backups/etcd --prefix /shop/",
@@ -43,42 +43,42 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "backup run",
-        "Follows a running cluster and stores each revision, until SIGTERM or Ctrl-C. After an interruption,\nthe same command continues. A backup contains all secrets of the cluster: --recipient encrypts it.",
+        "Watches a running cluster and stores every revision until it receives SIGTERM or Ctrl-C. To resume\nafter an interruption, run the same command again. A backup contains all secrets stored in the\ncluster, so consider encrypting it with --recipient.",
         &["backup run --endpoints http://127.0.0.1:2379 --to /var/backups/etcd"],
     ),
     (
         "backup status",
-        "Fails if the backup is too far behind, or if an object that a restore needs is missing or damaged.",
+        "Fails if the backup lags too far behind, or if an object needed for a restore is missing or corrupt.",
         &["backup status --from /var/backups/etcd --max-behind 5m"],
     ),
     (
         "backup verify",
-        "Restores a revision into a temporary folder. With --endpoints, it compares the hash with the cluster's.",
+        "Restores a revision to a temporary directory. With --endpoints, it also checks that the restored\ndata has the same hash as the cluster's data.",
         &["backup verify --from /var/backups/etcd --endpoints http://127.0.0.1:2379"],
     ),
     (
         "cluster",
-        "Makes and maintains the certificates and settings of a cluster with TLS and users. It only writes\nfiles into one folder, and never replaces a key. The script manage.sh in that folder brings them to the machines.",
+        "Creates and maintains the certificates and settings for a cluster with TLS and authentication. These\ncommands only write files to one local directory, and never replace a private key. The script\nmanage.sh in that directory installs the files on the machines.",
         &["cluster init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3", "cluster list"],
     ),
     (
         "cluster add-client",
-        "Writes a folder with a certificate and etcdctl's variables. The name is that of the client's user.",
+        "Creates a directory with a client certificate and environment variables for etcdctl. The name is the\nuser that the client authenticates as.",
         &["cluster add-client web"],
     ),
     (
         "cluster add-member",
-        "Writes the folder of a member that joins the running cluster, and prints the next commands.",
+        "Creates the directory for a member that will join the running cluster, and prints the commands to\nrun next.",
         &["cluster add-member n4=10.0.0.4"],
     ),
     (
         "cluster change-ca",
-        "Replaces both CAs. The step trust adds new CAs, sign renews all certificates with them, and finish\nremoves the old CAs. After each step, install the files at all members and clients.",
+        "Replaces both CAs in three steps: trust adds the new CAs, sign reissues all certificates with them,\nand finish removes the old CAs. After each step, install the files on all members and clients.",
         &["cluster change-ca trust"],
     ),
     (
         "cluster init",
-        "Writes a CA for members, a CA for clients, a folder for each member, and one for the administrator.\nThe first host of a member is in its URLs. All of its hosts are in its certificates.\nmanage.sh runs it with --finish when the members have started.",
+        "Creates a peer CA, a client CA, and a directory for each member and for the administrator. A\nmember's URLs use its first host, and its certificates cover all of its hosts. After the members\nhave started, manage.sh runs this command again with --finish.",
         &[
             "cluster init n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3",
             "cluster init n1=n1.example.com,10.0.0.1 --dir store",
@@ -87,57 +87,53 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "cluster list",
-        "Shows when each certificate of the folder expires, the earliest first.",
+        "Shows when each certificate in the directory expires, starting with the earliest.",
         &["cluster list -w json"],
     ),
     (
         "cluster move-member",
-        "Gives a member other hosts, with new certificates and settings.",
+        "Changes the hosts of a member, and creates matching certificates and settings.",
         &["cluster move-member n1=10.0.0.11"],
     ),
     (
         "cluster new-token",
-        "Writes a new cluster token into the settings. It keeps old members out of a restored cluster.",
+        "Writes a new cluster token to the settings, which keeps old members out of a restored cluster.",
         &["cluster new-token"],
     ),
     (
         "cluster remove",
-        "Takes members or clients out of the settings, and moves their files away. It revokes nothing.",
+        "Removes members or clients from the settings, and moves their files aside. Their certificates are\nnot revoked.",
         &["cluster remove n3"],
     ),
     (
         "cluster renew",
-        "Makes new certificates for the same keys: of all members and clients, or of the named ones.",
+        "Issues new certificates for the existing keys of the named members and clients, or of all of them if\nyou give no names.",
         &["cluster renew", "cluster renew web root"],
     ),
     (
         "completion",
-        "Prints a script that completes commands and flags in a shell.",
+        "Prints a shell script that completes commands and flags.",
         &["completion bash"],
     ),
     (
         "console",
-        "Serves a web page on 127.0.0.1 with the keys, their history and the members of a running etcd or\netched. The page changes nothing without --write.",
+        "Serves a web console on 127.0.0.1 that shows the keys, history and members of a running etcd or\netched cluster. The console is read-only unless you pass --write.",
         &["console --endpoints http://127.0.0.1:2379"],
     ),
     (
         "defrag",
-        "Makes the file of a stopped member of etched or etcd smaller. For a running member, use etcdctl defrag.",
+        "Shrinks the database file of a stopped etched or etcd member. For a running member, use etcdctl\ndefrag.",
         &["defrag --data-dir default.etcd"],
     ),
     (
         "hashkv",
-        "Prints the hash of the keys and their history in a snapshot, or in the file of a stopped member.\nMembers with the same data and the same compaction have the same hash at the same revision.",
+        "Prints the hash of the keys and their history in a snapshot, or in a stopped member's database file.\nAt a given revision, members with the same data and the same compaction revision have the same hash.",
         &["hashkv default.etcd/member/snap/db"],
     ),
-    (
-        "help",
-        "Shows the description, the flags and examples of a command.",
-        &["help snapshot restore"],
-    ),
+    ("help", "Shows the description, flags and examples of a command.", &["help snapshot restore"]),
     (
         "migrate",
-        "Checks whether etched can convert a data directory of etcd, rehearses the move on copies of its\nfiles, copies a running etcd, or writes a data directory for the way back to etcd 3.5 or later.",
+        "Moves data between etcd and etched. It can check whether an etcd data directory can be converted,\nrehearse the migration on copies, copy a running etcd, or convert a data directory back to etcd 3.5\nor later.",
         &[
             "migrate --check --data-dir /var/lib/etcd",
             "migrate --rehearse first.db --data-dir copy --settings /etc/default/etcd",
@@ -148,17 +144,17 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "recover",
-        "Compares the data directories that are left after a cluster has lost its quorum. With --apply, it\nmakes the data directory of a new cluster from the most advanced one.",
+        "Compares the data directories that remain after a cluster has lost its quorum. With --apply, it\ncreates the data directory for a new cluster from the most up-to-date one.",
         &["recover a.etcd b.etcd", "recover a.etcd b.etcd --apply --data-dir recovered.etcd"],
     ),
     (
         "snapshot",
-        "Reads snapshots of etched and of etcd. To make one, use etcdctl snapshot save.",
+        "Inspects and restores snapshots of etched and etcd. To take a snapshot, use etcdctl snapshot save.",
         &["snapshot status snapshot.db"],
     ),
     (
         "snapshot restore",
-        "Makes a new data directory from a snapshot. For a cluster, restore each member from the same file,\nwith its own --name and peer URLs, and the same --initial-cluster.",
+        "Creates a new data directory from a snapshot. To restore a cluster, restore every member from the\nsame file with the same --initial-cluster, but with its own --name and peer URLs.",
         &[
             "snapshot restore snapshot.db --data-dir restored.etcd",
             "snapshot restore snapshot.db --to etcd-3.5 --data-dir back.etcd",
@@ -166,17 +162,17 @@ const TEXTS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "snapshot status",
-        "Prints the hash, the revision, the number of keys and the size of a snapshot.",
+        "Prints the hash, revision, key count and size of a snapshot.",
         &["snapshot status snapshot.db -w table"],
     ),
     (
         "status",
-        "Asks all members of a running etcd or etched, and prints each finding with its evidence and the next\ncommand. It changes nothing. The exit code is 0 without a finding, 2 with one, 3 if the cluster takes\nno writes, and 5 if its health is not known. With --wait, it is 0 as soon as all members serve.",
+        "Queries all members of a running etcd or etched cluster, and prints each problem with its evidence\nand a command to run next. It changes nothing. The exit code is 0 if the cluster is healthy, 2 if it\nhas a problem, 3 if it cannot accept writes, and 5 if its health is unknown. With --wait, the\ncommand exits with 0 as soon as all members are serving.",
         &["status --endpoints http://127.0.0.1:2379", "status --wait=2m -w json"],
     ),
     (
         "version",
-        "Prints the version of etcd whose commands the tool has, and that of etched.",
+        "Prints the etcd version that this tool is compatible with, and the version of etched.",
         &["version"],
     ),
 ];

@@ -12,8 +12,8 @@
 //!                  │    └──> about (completion, man), reference
 //!                  └──> usage ──> descriptions
 //! ```
-//! Commands, flags, texts and exit codes are etcdutl's (3.7.1), so that scripts work unchanged. The tool refuses by
-//! name what it does not have.
+//! Commands, flags, output, error messages and exit codes match etcdutl 3.7.1, so that scripts work unchanged. The tool
+//! rejects an unsupported feature with an error that names it.
 
 mod about;
 mod access;

@@ -12,26 +12,23 @@ use crate::output::Format;
 use crate::progress::with_progress_bar;
 use crate::usage::{TIMEOUT, WRITE_OUT};
 use crate::{Failure, etcd_database};
-use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{ArgumentError, ParsedArguments};
+use etched_cli::flags;
 
-const REVISION: Flag = Flag {
-    name: "rev",
-    short: None,
-    kind: Kind::Signed,
-    default: "0",
-    help: "maximum revision to hash (default: latest revision)",
-};
-const DATA_DIR: Flag = Flag {
-    name: "data-dir",
-    short: None,
-    kind: Kind::Text,
-    default: "",
-    help: "Required. Defragments a data directory not in use by etched.",
-};
-/// Flags of `hashkv`.
-pub(crate) const HASH_KV_FLAGS: [Flag; 1] = [REVISION];
-/// Flags of `defrag`.
-pub(crate) const DEFRAG_FLAGS: [Flag; 1] = [DATA_DIR];
+flags! {
+    /// Flags of `hashkv`.
+    pub(crate) const HASH_KV_FLAGS;
+
+    REVISION = "rev", Signed, "0", "Hash the history up to this revision; 0 includes all revisions";
+}
+
+flags! {
+    /// Flags of `defrag`.
+    pub(crate) const DEFRAG_FLAGS;
+
+    DATA_DIR = "data-dir", Text, "",
+        "Required. Data directory to defragment, which must not be in use by etched or etcd";
+}
 
 /// Hashes a store's keys. `usage` is the command's usage text.
 ///

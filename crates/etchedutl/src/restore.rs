@@ -10,80 +10,35 @@ use etched_server::{ExportError, Restore, RestoreError};
 
 use crate::Failure;
 use crate::progress::with_progress_bar;
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::ParsedArguments;
+use etched_cli::flags;
 
-const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default, help }
+flags! {
+    /// The command's flags.
+    pub(crate) const FLAGS;
+
+    TO = "to", Text, "etched",
+        "Only in etched: the server that will use the data directory. Choose etched, etcd, or a version from etcd-3.4 to etcd-3.7";
+    pub(crate) DATA_DIR = "data-dir", Text, "", "Data directory to create";
+    pub(crate) WAL_DIR = "wal-dir", Text, "",
+        "Separate directory for the WAL, if the WAL is not inside the data directory";
+    pub(crate) CLUSTER = "initial-cluster", Text, "default=http://localhost:2380",
+        "Members of the new cluster, as comma-separated NAME=PEER_URL pairs";
+    pub(crate) TOKEN = "initial-cluster-token", Text, "etcd-cluster",
+        "Token that distinguishes the new cluster from others with the same peer URLs";
+    pub(crate) PEER_URLS = "initial-advertise-peer-urls", Text, "http://localhost:2380",
+        "URLs at which the other members will reach this member, separated by commas";
+    pub(crate) NAME = "name", Text, "default",
+        "Name of the member that will use the new data directory";
+    SKIP_HASH_CHECK = "skip-hash-check", Switch, "",
+        "Do not verify the snapshot's checksum. A database file taken from an etcd data directory has none, and needs this flag";
+    MAP_SIZE = "initial-memory-map-size", Number, "10737418240",
+        "Has no effect in etched; accepted for compatibility with etcdutl";
+    pub(crate) BUMP = "bump-revision", Number, "0",
+        "Amount to add to the restored revision, so that clients never see the revision decrease";
+    pub(crate) COMPACTED = "mark-compacted", Switch, "",
+        "Treat all revisions before the new one as compacted. This flag and --bump-revision must be used together";
 }
-
-pub(crate) const DATA_DIR: Flag =
-    flag("data-dir", Kind::Text, "", "Path to the output data directory");
-pub(crate) const WAL_DIR: Flag =
-    flag("wal-dir", Kind::Text, "", "Path to the WAL directory (use --data-dir if none given)");
-pub(crate) const CLUSTER: Flag = flag(
-    "initial-cluster",
-    Kind::Text,
-    "default=http://localhost:2380",
-    "Initial cluster configuration for restore bootstrap",
-);
-pub(crate) const TOKEN: Flag = flag(
-    "initial-cluster-token",
-    Kind::Text,
-    "etcd-cluster",
-    "Initial cluster token for the etcd cluster during restore bootstrap",
-);
-pub(crate) const PEER_URLS: Flag = flag(
-    "initial-advertise-peer-urls",
-    Kind::Text,
-    "http://localhost:2380",
-    "List of this member's peer URLs to advertise to the rest of the cluster",
-);
-pub(crate) const NAME: Flag =
-    flag("name", Kind::Text, "default", "Human-readable name for this member");
-const SKIP_HASH_CHECK: Flag = flag(
-    "skip-hash-check",
-    Kind::Switch,
-    "",
-    "Ignore snapshot integrity hash value (required if copied from data directory)",
-);
-const MAP_SIZE: Flag = flag(
-    "initial-memory-map-size",
-    Kind::Number,
-    "10737418240",
-    "Initial memory map size of the database in bytes. This flag has no effect in etched",
-);
-pub(crate) const BUMP: Flag = flag(
-    "bump-revision",
-    Kind::Number,
-    "0",
-    "How much to increase the latest revision after restore",
-);
-pub(crate) const COMPACTED: Flag = flag(
-    "mark-compacted",
-    Kind::Switch,
-    "",
-    "Mark the latest revision after restore as the point of scheduled compaction (required if --bump-revision > 0, disallowed otherwise)",
-);
-const TO: Flag = flag(
-    "to",
-    Kind::Text,
-    "etched",
-    "Only in etched: the server that will use the directory. It is etched, etcd, or one of etcd-3.4 to etcd-3.7",
-);
-/// The command's flags.
-pub(crate) const FLAGS: [Flag; 11] = [
-    TO,
-    DATA_DIR,
-    WAL_DIR,
-    CLUSTER,
-    TOKEN,
-    PEER_URLS,
-    NAME,
-    SKIP_HASH_CHECK,
-    MAP_SIZE,
-    BUMP,
-    COMPACTED,
-];
 
 /// Restores a snapshot. Prints only log lines.
 ///

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_cli::flags;
 use etched_cli::go_values::GoDuration;
 use etched_client::Client;
 use etched_status::text::{date, millis, size};
@@ -13,14 +14,14 @@ use crate::output::Format;
 use crate::usage::{WRITE_OUT, concat_flags};
 use crate::{Failure, access};
 
-const WAIT: Flag = Flag {
-    name: "wait",
-    short: None,
-    kind: Kind::Duration,
-    default: "",
-    help: "wait until all members serve and have caught up: --wait=DURATION, or --wait alone for 5m",
-};
-pub(crate) const FLAGS: [Flag; 15] = concat_flags(&[&[WAIT], &access::FLAGS]);
+flags! {
+    const OWN_FLAGS;
+
+    WAIT = "wait", Duration, "",
+        "Wait until all members are serving and have caught up. Use --wait=DURATION, or --wait alone for 5m";
+}
+
+pub(crate) const FLAGS: [Flag; 15] = concat_flags(&[&OWN_FLAGS, &access::FLAGS]);
 
 const HEADS: [&str; 10] = [
     "MEMBER",

@@ -16,6 +16,15 @@ pub(crate) struct Command {
     pub(crate) valid_arguments: &'static [&'static str],
 }
 
+/// Returns a command without subcommands that accepts any positional arguments.
+pub(crate) const fn command(
+    usage_line: &'static str,
+    about: &'static str,
+    flags: &'static [Flag],
+) -> Command {
+    Command { usage_line, about, flags, subcommands: &[], valid_arguments: &[] }
+}
+
 /// The tool's name, printed wherever etcdutl prints its name.
 pub(crate) const TOOL: &str = "etchedutl";
 
@@ -25,7 +34,7 @@ pub(crate) const WRITE_OUT: Flag = Flag {
     short: Some('w'),
     kind: Kind::Text,
     default: "simple",
-    help: "set the output format (fields, json, protobuf, simple, table)",
+    help: "Output format: simple or json; snapshot status and hashkv also support fields and table",
 };
 /// Every command accepts this flag, as in etcdutl. Only `hashkv` and `defrag` use it.
 pub(crate) const TIMEOUT: Flag = Flag {
@@ -33,7 +42,7 @@ pub(crate) const TIMEOUT: Flag = Flag {
     short: None,
     kind: Kind::Duration,
     default: "10s",
-    help: "time to wait to obtain a file lock on db file, 0 to block indefinitely",
+    help: "How long hashkv and defrag wait for another process to release the database; 0 waits forever",
 };
 /// Shows the usage of a command.
 pub(crate) const HELP_FLAG: Flag = Flag {
@@ -41,7 +50,7 @@ pub(crate) const HELP_FLAG: Flag = Flag {
     short: Some('h'),
     kind: Kind::Switch,
     default: "",
-    help: "help for this command",
+    help: "Show help for this command",
 };
 /// Flags of every command.
 pub(crate) const GLOBAL: [Flag; 2] = [TIMEOUT, WRITE_OUT];
@@ -103,7 +112,7 @@ impl Command {
         }
         if !self.subcommands.is_empty() {
             text += &format!(
-                "\nUse \"{below}{name} [command] --help\" for more information about a command.\n"
+                "\nRun \"{below}{name} [command] --help\" to see the flags of a command.\n"
             );
         }
         text

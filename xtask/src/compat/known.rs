@@ -79,12 +79,15 @@ fn flags(files: &[TextFile], kind: &str) -> BTreeSet<String> {
     lines.filter_map(|line| line.split('\t').next()).map(str::to_owned).collect()
 }
 
-/// Flags of the commands `gateway` and `grpc-proxy`.
+/// Flags of the commands `gateway` and `grpc-proxy`, from the rows of their tables.
 fn proxy_flags(files: &[TextFile]) -> BTreeSet<String> {
     let own = files.iter().filter(|file| file.path.starts_with("crates/etched/src/proxies/"));
-    let made = own.flat_map(|file| file.text.split("flag(").skip(1));
-    let names = made.filter_map(|text| text.trim_start().strip_prefix('"')?.split('"').next());
-    names.filter(|name| *name != "help").map(str::to_owned).collect()
+    let rows = own.flat_map(|file| file.text.lines()).filter_map(|line| line.split_once(" = \""));
+    let is_constant = |text: &str| text.trim().chars().all(|c| c.is_ascii_uppercase() || c == '_');
+    rows.filter(|(constant, _)| is_constant(constant))
+        .filter_map(|(_, rest)| rest.split('"').next())
+        .map(str::to_owned)
+        .collect()
 }
 
 /// The gates that etcd has too, from the rows of their table.

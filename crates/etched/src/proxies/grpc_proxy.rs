@@ -6,244 +6,81 @@ use etched_proxy::StartError;
 use etched_proxy::grpc::{self, KeepAlive, Resolver, Settings};
 use etched_server::{TlsInfo, TlsVersion, check_cipher_suites, self_signed};
 
-use super::{
-    DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN, discovery, duration, flag, path,
-};
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use super::{DISCOVERY_NAME, ENDPOINTS, INSECURE_DISCOVERY, LISTEN, discovery, duration, path};
+use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_cli::flags;
 use etched_cli::go_values::quote;
 use etched_logging::Level;
 
-const SYNC: Flag = flag(
-    "endpoints-auto-sync-interval",
-    Kind::Duration,
-    "0s",
-    "etcd endpoints auto sync interval (disabled by default)",
-);
-const METRICS: Flag = flag(
-    "metrics-addr",
-    Kind::Text,
-    "",
-    "listen for endpoint /metrics requests on an additional interface",
-);
-const DOMAIN: Flag = flag(
-    "discovery-srv",
-    Kind::Text,
-    "",
-    "domain name to query for SRV records describing cluster endpoints",
-);
-const DIAL_KEEPALIVE_TIME: Flag = flag(
-    "dial-keepalive-time",
-    Kind::Duration,
-    "0s",
-    "keepalive time for client(grpc-proxy) connections (default 0, disable).",
-);
-const DIAL_KEEPALIVE_TIMEOUT: Flag = flag(
-    "dial-keepalive-timeout",
-    Kind::Duration,
-    "20s",
-    "keepalive timeout for client(grpc-proxy) connections (default 20s).",
-);
-const PERMIT_WITHOUT_STREAM: Flag = flag(
-    "permit-without-stream",
-    Kind::Switch,
-    "",
-    "Enable client(grpc-proxy) to send keepalive pings even with no active RPCs.",
-);
-const ADVERTISE: Flag = flag(
-    "advertise-client-url",
-    Kind::Text,
-    "127.0.0.1:23790",
-    "advertise address to register (must be reachable by client)",
-);
-const RESOLVER_PREFIX: Flag = flag(
-    "resolver-prefix",
-    Kind::Text,
-    "",
-    "prefix to use for registering proxy (must be shared with other grpc-proxy members)",
-);
-const RESOLVER_TTL: Flag = flag(
-    "resolver-ttl",
-    Kind::Signed,
-    "0",
-    "specify TTL, in seconds, when registering proxy endpoints",
-);
-const NAMESPACE: Flag =
-    flag("namespace", Kind::Text, "", "string to prefix to all keys for namespacing requests");
-const PPROF: Flag = flag(
-    "enable-pprof",
-    Kind::Switch,
-    "",
-    "Enable runtime profiling data via HTTP server. Address is at client URL + \"/debug/pprof/\"",
-);
-const DATA_DIR: Flag =
-    flag("data-dir", Kind::Text, "default.proxy", "Data directory for persistent data");
-const SEND_BYTES: Flag = flag(
-    "max-send-bytes",
-    Kind::Signed,
-    "1572864",
-    "message send limits in bytes (default value is 1.5 MiB)",
-);
-const RECEIVE_BYTES: Flag = flag(
-    "max-recv-bytes",
-    Kind::Signed,
-    "2147483647",
-    "message receive limits in bytes (default value is math.MaxInt32)",
-);
-/// It has no effect: clients may ping as often as they like, as with the server.
-const KEEPALIVE_MIN_TIME: Flag = flag(
-    "grpc-keepalive-min-time",
-    Kind::Duration,
-    "5s",
-    "Minimum interval duration that a client should wait before pinging proxy.",
-);
-const KEEPALIVE_INTERVAL: Flag = flag(
-    "grpc-keepalive-interval",
-    Kind::Duration,
-    "2h0m0s",
-    "Frequency duration of server-to-client ping to check if a connection is alive (0 to disable).",
-);
-const KEEPALIVE_TIMEOUT: Flag = flag(
-    "grpc-keepalive-timeout",
-    Kind::Duration,
-    "20s",
-    "Additional duration of wait before closing a non-responsive connection (0 to disable).",
-);
-const SERVER_CERT: Flag = flag(
-    "cert",
-    Kind::Text,
-    "",
-    "identify secure connections with etcd servers using this TLS certificate file",
-);
-const SERVER_KEY: Flag = flag(
-    "key",
-    Kind::Text,
-    "",
-    "identify secure connections with etcd servers using this TLS key file",
-);
-const SERVER_CA: Flag = flag(
-    "cacert",
-    Kind::Text,
-    "",
-    "verify certificates of TLS-enabled secure etcd servers using this CA bundle",
-);
-const SKIP_VERIFY: Flag = flag(
-    "insecure-skip-tls-verify",
-    Kind::Switch,
-    "",
-    "skip authentication of etcd server TLS certificates (CAUTION: this option should be enabled only for testing purposes)",
-);
-const CERT: Flag = flag(
-    "cert-file",
-    Kind::Text,
-    "",
-    "identify secure connections to the proxy using this TLS certificate file",
-);
-const KEY: Flag = flag(
-    "key-file",
-    Kind::Text,
-    "",
-    "identify secure connections to the proxy using this TLS key file",
-);
-const CA: Flag = flag(
-    "trusted-ca-file",
-    Kind::Text,
-    "",
-    "verify certificates of TLS-enabled secure proxy using this CA bundle",
-);
-const CIPHER_SUITES: Flag = flag(
-    "listen-cipher-suites",
-    Kind::Texts,
-    "",
-    "Comma-separated list of supported TLS cipher suites between client/proxy (empty will be auto-populated by Go).",
-);
-const AUTO_TLS: Flag = flag("auto-tls", Kind::Switch, "", "proxy TLS using generated certificates");
-const CRL_FILE: Flag =
-    flag("client-crl-file", Kind::Text, "", "proxy client certificate revocation list file.");
-const VALIDITY: Flag = flag(
-    "self-signed-cert-validity",
-    Kind::Number,
-    "1",
-    "The validity period of the proxy certificates, unit is year",
-);
-const TLS_MIN: Flag = flag(
-    "tls-min-version",
-    Kind::Text,
-    "TLS1.2",
-    "Minimum TLS version supported by grpc proxy. Possible values: TLS1.2, TLS1.3.",
-);
-const TLS_MAX: Flag = flag(
-    "tls-max-version",
-    Kind::Text,
-    "",
-    "Maximum TLS version supported by grpc proxy. Possible values: TLS1.2, TLS1.3 (empty defers to Go).",
-);
-const ORDERING: Flag = flag(
-    "experimental-serializable-ordering",
-    Kind::Switch,
-    "",
-    "Ensure serializable reads have monotonically increasing store revisions across endpoints.",
-);
-const LEASING: Flag = flag(
-    "experimental-leasing-prefix",
-    Kind::Text,
-    "",
-    "leasing metadata prefix for disconnected linearized reads.",
-);
-const LOG_MESSAGES: Flag = flag(
-    "experimental-enable-grpc-logging",
-    Kind::Switch,
-    "",
-    "logging all grpc requests and responses",
-);
-const DEBUG: Flag = flag("debug", Kind::Switch, "", "Enable debug-level logging for grpc-proxy.");
-const STREAMS: Flag = flag(
-    "max-concurrent-streams",
-    Kind::Number32,
-    "4294967295",
-    "Maximum concurrent streams that each client can open at a time.",
-);
+flags! {
+    pub(super) const FLAGS;
 
-pub(super) const FLAGS: [Flag; 39] = [
-    LISTEN,
-    DOMAIN,
-    DISCOVERY_NAME,
-    METRICS,
-    INSECURE_DISCOVERY,
-    ENDPOINTS,
-    SYNC,
-    DIAL_KEEPALIVE_TIME,
-    DIAL_KEEPALIVE_TIMEOUT,
-    PERMIT_WITHOUT_STREAM,
-    ADVERTISE,
-    RESOLVER_PREFIX,
-    RESOLVER_TTL,
-    NAMESPACE,
-    PPROF,
-    DATA_DIR,
-    SEND_BYTES,
-    RECEIVE_BYTES,
-    KEEPALIVE_MIN_TIME,
-    KEEPALIVE_INTERVAL,
-    KEEPALIVE_TIMEOUT,
-    SERVER_CERT,
-    SERVER_KEY,
-    SERVER_CA,
-    SKIP_VERIFY,
-    CERT,
-    KEY,
-    CA,
-    CIPHER_SUITES,
-    AUTO_TLS,
-    CRL_FILE,
-    VALIDITY,
-    TLS_MIN,
-    TLS_MAX,
-    ORDERING,
-    LEASING,
-    LOG_MESSAGES,
-    DEBUG,
-    STREAMS,
-];
+    LISTEN;
+    DOMAIN = "discovery-srv", Text, "",
+        "DNS domain whose SRV records list the endpoints of the cluster";
+    DISCOVERY_NAME;
+    METRICS = "metrics-addr", Text, "", "Additional URL that serves only metrics and health checks";
+    INSECURE_DISCOVERY;
+    ENDPOINTS;
+    SYNC = "endpoints-auto-sync-interval", Duration, "0s",
+        "How often to replace the endpoints with the members' current client URLs; 0 disables this";
+    DIAL_KEEPALIVE_TIME = "dial-keepalive-time", Duration, "0s",
+        "Interval between keepalive pings from the proxy to the cluster; 0 disables them";
+    DIAL_KEEPALIVE_TIMEOUT = "dial-keepalive-timeout", Duration, "20s",
+        "How long the proxy waits for the cluster to acknowledge a keepalive ping";
+    PERMIT_WITHOUT_STREAM = "permit-without-stream", Switch, "",
+        "Ping the cluster even while no request is in flight";
+    ADVERTISE = "advertise-client-url", Text, "127.0.0.1:23790",
+        "Address at which clients can reach this proxy, as reported in the member list";
+    RESOLVER_PREFIX = "resolver-prefix", Text, "",
+        "Key prefix under which this proxy registers itself; give all proxies of a group the same prefix";
+    RESOLVER_TTL = "resolver-ttl", Signed, "0",
+        "Lifetime of the registration's lease in seconds; required with --resolver-prefix";
+    NAMESPACE = "namespace", Text, "",
+        "Confine clients to this key prefix, which the proxy adds to requests and removes from responses";
+    PPROF = "enable-pprof", Switch, "", "Serve profiles at /debug/pprof/ on the listen address";
+    DATA_DIR = "data-dir", Text, "default.proxy",
+        "Directory that stores the certificate generated by --auto-tls";
+    SEND_BYTES = "max-send-bytes", Signed, "1572864",
+        "Maximum size in bytes of a request that the proxy sends to the cluster";
+    RECEIVE_BYTES = "max-recv-bytes", Signed, "2147483647",
+        "Maximum size in bytes of a response that the proxy accepts from the cluster";
+    KEEPALIVE_MIN_TIME = "grpc-keepalive-min-time", Duration, "5s",
+        "Has no effect in etched, which does not limit how often clients ping";
+    KEEPALIVE_INTERVAL = "grpc-keepalive-interval", Duration, "2h0m0s",
+        "Ping a client after its connection has been idle for this long; 0 disables pings";
+    KEEPALIVE_TIMEOUT = "grpc-keepalive-timeout", Duration, "20s",
+        "Close a client connection if a ping is not acknowledged within this time; 0 disables pings";
+    SERVER_CERT = "cert", Text, "",
+        "Client certificate file that the proxy presents to the cluster";
+    SERVER_KEY = "key", Text, "", "Private key file for --cert";
+    SERVER_CA = "cacert", Text, "", "File of CA certificates used to verify the cluster's members";
+    SKIP_VERIFY = "insecure-skip-tls-verify", Switch, "",
+        "Accept any certificate from the cluster; this is insecure, so use it only in tests";
+    CERT = "cert-file", Text, "", "Server certificate file that the proxy presents to its clients";
+    KEY = "key-file", Text, "", "Private key file for --cert-file";
+    CA = "trusted-ca-file", Text, "", "File of CA certificates used to verify the proxy's clients";
+    CIPHER_SUITES = "listen-cipher-suites", Texts, "",
+        "TLS cipher suites that clients may use, separated by commas; empty allows all supported suites";
+    AUTO_TLS = "auto-tls", Switch, "",
+        "Generate a self-signed certificate, and serve clients over TLS with it";
+    CRL_FILE = "client-crl-file", Text, "", "File that lists revoked client certificates (CRL)";
+    VALIDITY = "self-signed-cert-validity", Number, "1",
+        "Number of years for which the certificate generated by --auto-tls is valid";
+    TLS_MIN = "tls-min-version", Text, "TLS1.2",
+        "Oldest TLS version that clients may use: TLS1.2 or TLS1.3";
+    TLS_MAX = "tls-max-version", Text, "",
+        "Newest TLS version that clients may use: TLS1.2 or TLS1.3; empty sets no limit";
+    ORDERING = "experimental-serializable-ordering", Switch, "",
+        "Never serve a serializable read from a revision older than one that the proxy has already returned";
+    LEASING = "experimental-leasing-prefix", Text, "",
+        "Not supported: etched refuses to start with this flag, because a leasing cache can return stale data";
+    LOG_MESSAGES = "experimental-enable-grpc-logging", Switch, "",
+        "Write every gRPC request and response to the log";
+    DEBUG = "debug", Switch, "", "Log at the debug level";
+    STREAMS = "max-concurrent-streams", Number32, "4294967295",
+        "Maximum number of open streams on one client connection";
+}
 
 pub(super) fn start(given: &ParsedArguments, _: &[String]) -> Result<(), StartError> {
     check(given)?;

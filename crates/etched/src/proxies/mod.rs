@@ -1,4 +1,4 @@
-//! The commands `gateway` and `grpc-proxy`: etcd's flags, help texts and messages.
+//! The commands `gateway` and `grpc-proxy`: their flags and error messages are the same as etcd's.
 //!
 //! The first argument chooses them. They read neither environment variables nor a config file, as in etcd.
 
@@ -14,6 +14,7 @@ use tracing::dispatcher::{self, Dispatch};
 use crate::signals;
 use crate::terminal::{default_format, print_err, print_out};
 use etched_cli::cobra::{Flag, Kind, ParsedArguments, format_flags};
+use etched_cli::flags;
 use etched_cli::go_values::{GoDuration, with_go_error_texts};
 use etched_logging::{Level, LogSubscriber, Options, Output};
 
@@ -29,15 +30,15 @@ struct Proxy {
 const PROXIES: [Proxy; 2] = [
     Proxy {
         name: "gateway",
-        about: "gateway related command",
-        start_about: "start the gateway",
+        about: "Forward TCP connections to the members of a cluster",
+        start_about: "Run the TCP gateway",
         flags: &GATEWAY_FLAGS,
         start: start_gateway,
     },
     Proxy {
         name: "grpc-proxy",
-        about: "grpc-proxy related command",
-        start_about: "start the grpc proxy",
+        about: "Forward gRPC requests to a cluster, and share watches between clients",
+        start_about: "Run the gRPC proxy",
         flags: &grpc_proxy::FLAGS,
         start: grpc_proxy::start,
     },
@@ -48,42 +49,27 @@ pub(crate) fn commands() -> impl Iterator<Item = (&'static str, &'static str, &'
     PROXIES.iter().map(|proxy| (proxy.name, proxy.start_about, proxy.flags))
 }
 
-const HELP: Flag = Flag { short: Some('h'), ..flag("help", Kind::Switch, "", "") };
+const HELP: Flag =
+    Flag { name: "help", short: Some('h'), kind: Kind::Switch, default: "", help: "" };
 
-const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default, help }
+flags! {
+    const GATEWAY_FLAGS;
+
+    LISTEN = "listen-addr", Text, "127.0.0.1:23790",
+        "Host and port on which to accept client connections";
+    GATEWAY_DOMAIN = "discovery-srv", Text, "",
+        "DNS domain whose SRV records list the endpoints of the cluster";
+    DISCOVERY_NAME = "discovery-srv-name", Text, "",
+        "Suffix to append to the SRV service names, after a dash";
+    INSECURE_DISCOVERY = "insecure-discovery", Switch, "",
+        "Use discovered endpoints without checking them, including those without TLS";
+    GATEWAY_CA = "trusted-ca-file", Text, "",
+        "With --discovery-srv: CA certificate file, which is only checked for existence";
+    ENDPOINTS = "endpoints", Texts, "127.0.0.1:2379",
+        "Client addresses of the cluster's members, separated by commas";
+    RETRY_DELAY = "retry-delay", Duration, "1m0s",
+        "How long to avoid an endpoint after a connection to it has failed";
 }
-
-const DISCOVERY_NAME: Flag =
-    flag("discovery-srv-name", Kind::Text, "", "service name to query when using DNS discovery");
-const ENDPOINTS: Flag =
-    flag("endpoints", Kind::Texts, "127.0.0.1:2379", "comma separated etcd cluster endpoints");
-const LISTEN: Flag = flag("listen-addr", Kind::Text, "127.0.0.1:23790", "listen address");
-const RETRY_DELAY: Flag = flag(
-    "retry-delay",
-    Kind::Duration,
-    "1m0s",
-    "duration of delay before retrying failed endpoints",
-);
-const GATEWAY_DOMAIN: Flag =
-    flag("discovery-srv", Kind::Text, "", "DNS domain used to bootstrap initial cluster");
-const GATEWAY_CA: Flag = flag(
-    "trusted-ca-file",
-    Kind::Text,
-    "",
-    "path to the client server TLS CA file for verifying the discovered endpoints when discovery-srv is provided.",
-);
-const INSECURE_DISCOVERY: Flag =
-    flag("insecure-discovery", Kind::Switch, "", "accept insecure SRV records");
-const GATEWAY_FLAGS: [Flag; 7] = [
-    LISTEN,
-    GATEWAY_DOMAIN,
-    DISCOVERY_NAME,
-    INSECURE_DISCOVERY,
-    GATEWAY_CA,
-    ENDPOINTS,
-    RETRY_DELAY,
-];
 
 /// Runs the proxy that the arguments name, if they do. `arguments` start with the program's name.
 pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
@@ -138,7 +124,7 @@ impl Proxy {
         let Self { name, start_about, .. } = self;
         format!(
             "Usage:\n  etched {name} [command]\n\nAvailable Commands:\n  start       {start_about}\n\nFlags:\n{}\n\
-             Use \"etched {name} [command] --help\" for more information about a command.\n",
+             Run \"etched {name} [command] --help\" to see the flags of a command.\n",
             format_flags(&[], Some(name))
         )
     }

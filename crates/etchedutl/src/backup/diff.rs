@@ -3,17 +3,24 @@
 use std::env::temp_dir;
 
 use etched_backup::{Backup, KeyRange, View, differences};
-use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{ArgumentError, ParsedArguments};
+use etched_cli::flags;
 use jiff::ZonedDateTime;
 
 use super::last_changes::LastChanges;
 use super::moment::{ResolvedRevision, RevisionSpec, message};
 use super::show::{self, ChangeLabels};
-use super::{FROM, IDENTITY, TIMELINE, flag, is_json, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, is_json, with_backup};
 use crate::Failure;
 
-const PREFIX: Flag = flag("prefix", Kind::Text, "", "Compare only keys with this prefix");
-pub(super) const FLAGS: [Flag; 4] = [FROM, IDENTITY, TIMELINE, PREFIX];
+flags! {
+    pub(super) const FLAGS;
+
+    FROM;
+    IDENTITY;
+    TIMELINE;
+    PREFIX = "prefix", Text, "", "Compare only the keys with this prefix";
+}
 
 const LABELS: ChangeLabels = ["created", "changed", "deleted"];
 

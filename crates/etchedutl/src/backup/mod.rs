@@ -23,48 +23,29 @@ use std::fs::File;
 use std::io::Read as _;
 
 use etched_backup::{Backup, Encryption, Millis, Repository};
-use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{ArgumentError, Flag, ParsedArguments};
+use etched_cli::flags;
 use etched_cli::go_values::io_reason;
 use jiff::Timestamp;
 
 use crate::Failure;
 use crate::output::Format;
-use crate::usage::{Command, WRITE_OUT};
+use crate::usage::{Command, WRITE_OUT, command};
 
 /// Maximum number of bytes read from a key file. The rest is ignored.
 const KEY_FILE_BYTES: u64 = 1 << 20;
 
-const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default, help }
+flags! {
+    /// The backup's location, for commands that read a backup.
+    FROM = "from", Text, "",
+        "Required. Location of the backup: a directory, or an s3://, gs:// or az:// URL";
+    /// Selects one of the timelines in a backup.
+    TIMELINE = "timeline", Text, "",
+        "Timeline to use, as named by \"backup list\". Defaults to the most recently written timeline, or to the one that was active at the given time";
+    /// The secret keys of a command that reads a backup.
+    pub(crate) IDENTITY = "identity", Texts, "",
+        "File with the secret key for an encrypted backup, in the format of age-keygen. Can be repeated";
 }
-
-const fn command(usage_line: &'static str, about: &'static str, flags: &'static [Flag]) -> Command {
-    Command { usage_line, about, flags, subcommands: &[], valid_arguments: &[] }
-}
-
-/// The backup's location, for commands that read a backup.
-const FROM: Flag = flag(
-    "from",
-    Kind::Text,
-    "",
-    "Required. Location of the backup: a folder, or s3://, gs:// or az://",
-);
-
-/// Selects one of the timelines in a backup.
-const TIMELINE: Flag = flag(
-    "timeline",
-    Kind::Text,
-    "",
-    "Use only this timeline of the backup, as \"backup list\" names it. The default is the one that was written last, or at the given time",
-);
-
-/// The secret keys of a command that reads a backup.
-pub(crate) const IDENTITY: Flag = flag(
-    "identity",
-    Kind::Texts,
-    "",
-    "File with the secret key of an encrypted backup, as age-keygen writes it. May be repeated",
-);
 
 /// Flags that reject a second, different value, because the first one would be ignored.
 const SINGLE_VALUE_FLAGS: [&str; 7] =
@@ -74,28 +55,29 @@ const SINGLE_VALUE_FLAGS: [&str; 7] =
 const COMMANDS: [Command; 8] = [
     command(
         "diff <time or revision> [time or revision]",
-        "Shows which keys differ between two points in time",
+        "Show which keys differ between two points in time",
         &diff::FLAGS,
     ),
-    command("history <key>", "Shows all changes of a key", &history::FLAGS),
-    command("list", "Shows which revisions and times can be restored", &[FROM]),
-    command("prune", "Removes old data from a backup", &prune::FLAGS),
+    command("history <key>", "Show every change to a key", &history::FLAGS),
+    command("list", "Show which revisions and times can be restored", &[FROM]),
+    command("prune", "Remove old data from a backup", &prune::FLAGS),
     command(
         "restore",
-        "Restores any revision, into a data directory or into a running cluster",
+        "Restore any revision to a data directory or a running cluster",
         &restore::FLAGS,
     ),
-    command("run", "Backs up a running cluster until it is stopped", &run::FLAGS),
-    command("status", "Fails if a backup is too far behind, or cannot be restored", &status::FLAGS),
-    command("verify", "Restores a backup aside and compares it with the cluster", &verify::FLAGS),
+    command("run", "Back up a running cluster continuously", &run::FLAGS),
+    command("status", "Check that a backup is up to date and can be restored", &status::FLAGS),
+    command("verify", "Test a restore, and compare the result with the cluster", &verify::FLAGS),
 ];
 /// The command itself.
 pub(crate) const BACKUP: Command = Command {
-    usage_line: "backup <subcommand>",
-    about: "Keeps a backup of a running cluster, with all its revisions",
-    flags: &[],
     subcommands: &COMMANDS,
-    valid_arguments: &[],
+    ..command(
+        "backup <subcommand>",
+        "Back up a cluster continuously, and restore any point in time",
+        &[],
+    )
 };
 
 /// Runs the `backup` subcommand `name`. `usage` is its usage text, and `given` is the parsed form of `arguments`.

@@ -3,21 +3,19 @@
 use std::env::temp_dir;
 
 use etched_backup::{Backup, Error, Millis, PointInTime, Timeline};
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::ParsedArguments;
+use etched_cli::flags;
 use jiff::ZonedDateTime;
 
 use super::times::TimeArgument;
-use super::{flag, format_time, format_time_ceil};
+use super::{format_time, format_time_ceil};
 use crate::Failure;
 
-pub(super) const AT: Flag = flag(
-    "at",
-    Kind::Text,
-    "",
-    "Point in time to restore: 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970. A time without a zone is local. The default is the last one",
-);
-pub(super) const REVISION: Flag =
-    flag("revision", Kind::Number, "0", "Revision to restore, instead of --at");
+flags! {
+    pub(super) AT = "at", Text, "",
+        "Point in time to restore: 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or a Unix timestamp. A time without a zone is local time. Defaults to the end of the backup";
+    pub(super) REVISION = "revision", Number, "0", "Revision to restore, instead of --at";
+}
 
 /// The revision or time that the user specified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,23 +1,23 @@
 //! `etchedutl backup prune`.
 
 use etched_backup::{Pruned, Retention, prune};
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::ParsedArguments;
+use etched_cli::flags;
 use serde_json::json;
 
-use super::{FROM, flag, is_json, with_backup};
+use super::{FROM, is_json, with_backup};
 use crate::Failure;
 
-pub(super) const HOURLY: Flag = flag(
-    "keep-hourly",
-    Kind::Number32,
-    "48",
-    "Keep all changes of this many last hours, so that each point in time in them can be restored",
-);
-pub(super) const DAILY: Flag =
-    flag("keep-daily", Kind::Number32, "30", "Keep one state of each of this many last days");
-const DRY_RUN: Flag =
-    flag("dry-run", Kind::Switch, "", "Show what would be removed, and remove nothing");
-pub(super) const FLAGS: [Flag; 4] = [FROM, HOURLY, DAILY, DRY_RUN];
+flags! {
+    pub(super) const FLAGS;
+
+    FROM;
+    pub(super) HOURLY = "keep-hourly", Number32, "48",
+        "Number of recent hours for which every change is kept, so that any point in time can be restored";
+    pub(super) DAILY = "keep-daily", Number32, "30",
+        "Number of recent days for which one restore point per day is kept";
+    DRY_RUN = "dry-run", Switch, "", "Show what would be removed, without removing it";
+}
 
 /// Returns the retention policy from the flags or their defaults.
 pub(super) fn retention(given: &ParsedArguments) -> Retention {

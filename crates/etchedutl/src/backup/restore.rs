@@ -9,12 +9,13 @@ use etched_backup::{
     Difference, Error, HistoryRetention, KeyRange, KeysPlan, KeysRestored, RestoreError, Restored,
     TargetServer, UNKNOWN_TTL, View, cluster_id, restore, restore_keys, restore_snapshot,
 };
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_cli::flags;
 use serde_json::json;
 
 use super::moment::{AT, REVISION, ResolvedRevision, RevisionSpec, message};
 use super::show::{self, ChangeLabels};
-use super::{FROM, IDENTITY, TIMELINE, flag, format_time, is_json, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
 use crate::Failure;
 use crate::access::is_given;
 use crate::access::{self, client_config};
@@ -22,46 +23,35 @@ use crate::progress::with_progress_bar;
 use crate::restore as directory;
 use crate::usage::concat_flags;
 
-const TO: Flag = flag(
-    "to",
-    Kind::Text,
-    "etched",
-    "Server that will use the directory: etched, etcd, or one of etcd-3.4 to etcd-3.7",
-);
-const PREFIX: Flag = flag(
-    "prefix",
-    Kind::Text,
-    "",
-    "Restore only the keys with this prefix, except locks, into the running cluster at --endpoints. Shows the changes; makes them only with --apply",
-);
-const ONLY_KEY: Flag =
-    flag("only-key", Kind::Text, "", "As --prefix, but for exactly this key, even if it is a lock");
-const SNAPSHOT: Flag = flag(
-    "snapshot-file",
-    Kind::Text,
-    "",
-    "Write this new file in the format of \"etcdctl snapshot save\", instead of a data directory",
-);
-const COMPACT: Flag = flag(
-    "compact",
-    Kind::Switch,
-    "",
-    "Leave out all old values. By default, those stay that the cluster had not compacted",
-);
-const APPLY: Flag =
-    flag("apply", Kind::Switch, "", "With --prefix or --only-key: make the changes");
-const SHOWN: Flag = flag(
-    "shown",
-    Kind::Number,
-    "0",
-    "With --apply: the revision at which the changes were shown. If a key was changed later, the restore stops",
-);
+flags! {
+    /// Flags that select the data to restore, and the form of the result.
+    const SELECTION_FLAGS;
 
-pub(super) const FLAGS: [Flag; 34] = concat_flags(&[
-    &[FROM, IDENTITY, TIMELINE, AT, REVISION, PREFIX, ONLY_KEY, SNAPSHOT, COMPACT],
-    &DIRECTORY_FLAGS,
-    &CLUSTER_FLAGS,
-]);
+    FROM;
+    IDENTITY;
+    TIMELINE;
+    AT;
+    REVISION;
+    PREFIX = "prefix", Text, "",
+        "Restore only the keys with this prefix, except locks, into the running cluster at --endpoints. Shows the changes, and makes them only with --apply";
+    ONLY_KEY = "only-key", Text, "",
+        "Like --prefix, but restores exactly this key, even if it is a lock";
+    SNAPSHOT = "snapshot-file", Text, "",
+        "Write a new snapshot file in the format of \"etcdctl snapshot save\", instead of a data directory";
+    COMPACT = "compact", Switch, "",
+        "Omit all history. By default, the restore keeps the revisions that the cluster had not compacted";
+}
+
+flags! {
+    TO = "to", Text, "etched",
+        "Server that will use the data directory: etched, etcd, or a version from etcd-3.4 to etcd-3.7";
+    APPLY = "apply", Switch, "", "With --prefix or --only-key: write the changes to the cluster";
+    SHOWN = "shown", Number, "0",
+        "With --apply: the revision at which the changes were previewed. The restore stops if a key has changed since then";
+}
+
+pub(super) const FLAGS: [Flag; 34] =
+    concat_flags(&[&SELECTION_FLAGS, &DIRECTORY_FLAGS, &CLUSTER_FLAGS]);
 
 /// Flags that apply only to a restore into a directory, followed by those that apply only to a restore into a cluster.
 const DIRECTORY_FLAGS: [Flag; 9] = [

@@ -3,58 +3,45 @@
 use std::time::Duration;
 
 use etched_backup::{Encryption, Settings};
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_cli::flags;
 use etched_cli::go_values::GoDuration;
 
-use super::{flag, key_file, prune, required};
+use super::{key_file, prune, required};
 use crate::Failure;
 use crate::access::is_given;
 use crate::access::{self, client_config};
 use crate::usage::concat_flags;
 
-const TO: Flag = flag(
-    "to",
-    Kind::Text,
-    "",
-    "Required. Location of the backup: a folder, or s3://, gs:// or az://",
-);
-const METRICS: Flag =
-    flag("metrics-addr", Kind::Text, "", "Address for /metrics, such as http://127.0.0.1:2390");
-
 const HOURLY: Flag = Flag {
     default: "",
-    help: "Remove old data each hour, but keep all changes of this many last hours (48 if only --keep-daily is given). By default, all data is kept",
+    help: "Prune every hour, keeping every change for this many hours (48 if only --keep-daily is set). By default, nothing is pruned",
     ..prune::HOURLY
 };
 const DAILY: Flag = Flag {
     default: "",
-    help: "Remove old data each hour, but keep one state of each of this many last days (30 if only --keep-hourly is given)",
+    help: "Prune every hour, keeping one restore point per day for this many days (30 if only --keep-hourly is set)",
     ..prune::DAILY
 };
 
-const INTERVAL: Flag = flag(
-    "piece-interval",
-    Kind::Duration,
-    "1s",
-    "Time between two stored pieces of changes, from 1s on. A longer one needs fewer requests, and more is lost if this command dies with the cluster",
-);
-const RECIPIENT: Flag = flag(
-    "recipient",
-    Kind::Texts,
-    "",
-    "Encrypt the backup for this public key of age, such as age1.... May be repeated",
-);
-const RECIPIENTS_FILE: Flag = flag(
-    "recipients-file",
-    Kind::Texts,
-    "",
-    "Encrypt the backup for the public keys in this file, one in each line",
-);
+flags! {
+    const OWN_FLAGS;
 
-pub(super) const FLAGS: [Flag; 21] = concat_flags(&[
-    &[TO, METRICS, HOURLY, DAILY, INTERVAL, RECIPIENT, RECIPIENTS_FILE],
-    &access::FLAGS,
-]);
+    TO = "to", Text, "",
+        "Required. Location of the backup: a directory, or an s3://, gs:// or az:// URL";
+    METRICS = "metrics-addr", Text, "",
+        "URL at which to serve /metrics, such as http://127.0.0.1:2390";
+    HOURLY;
+    DAILY;
+    INTERVAL = "piece-interval", Duration, "1s",
+        "How often new changes are stored, at least 1s. A longer interval needs fewer storage requests, but loses more data if the backup and the cluster fail together";
+    RECIPIENT = "recipient", Texts, "",
+        "Encrypt the backup to this age public key, which starts with age1. Can be repeated";
+    RECIPIENTS_FILE = "recipients-file", Texts, "",
+        "Encrypt the backup to the public keys in this file, one per line";
+}
+
+pub(super) const FLAGS: [Flag; 21] = concat_flags(&[&OWN_FLAGS, &access::FLAGS]);
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let location = required(given, &TO, usage)?;

@@ -3,26 +3,25 @@
 use std::time::SystemTime;
 
 use etched_backup::{CheckDepth, Health, Millis, health};
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::ParsedArguments;
+use etched_cli::flags;
 use etched_cli::go_values::GoDuration;
 use serde_json::json;
 
-use super::{FROM, IDENTITY, TIMELINE, flag, format_time, is_json, with_backup};
+use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
 use crate::{Failure, plain};
 
-const MAX_BEHIND: Flag = flag(
-    "max-behind",
-    Kind::Duration,
-    "1m",
-    "Exit with code 1 if the backup is further behind than this",
-);
-const QUICK: Flag = flag(
-    "quick",
-    Kind::Switch,
-    "",
-    "Check only that the needed objects exist. Without it, they are downloaded and their checksums compared",
-);
-pub(super) const FLAGS: [Flag; 5] = [FROM, IDENTITY, TIMELINE, MAX_BEHIND, QUICK];
+flags! {
+    pub(super) const FLAGS;
+
+    FROM;
+    IDENTITY;
+    TIMELINE;
+    MAX_BEHIND = "max-behind", Duration, "1m",
+        "Exit with code 1 if the backup lags by more than this duration";
+    QUICK = "quick", Switch, "",
+        "Check only that the required objects exist, instead of downloading them and verifying their checksums";
+}
 
 /// Maximum time by which the writer's clock may be ahead of the local clock.
 const AHEAD_MAX: Millis = 10_000;

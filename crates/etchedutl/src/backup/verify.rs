@@ -6,28 +6,30 @@ use etched_backup::{
     Backup, Error, Gap, GapKind, Millis, Span, Timeline, Verified, uncertain_auth_ranges, verify,
     verify_base, verify_timeline,
 };
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_cli::flags;
 use serde_json::json;
 
 use super::list::shown_pauses;
 use super::moment::clock_overlap_warning;
-use super::{
-    FROM, IDENTITY, TIMELINE, flag, format_time, format_time_ceil, is_json, show, with_backup,
-};
+use super::{FROM, IDENTITY, TIMELINE, format_time, format_time_ceil, is_json, show, with_backup};
 use crate::access::{self, explicit_client_config};
 use crate::usage::concat_flags;
 use crate::{Failure, plain};
 
-const REVISION: Flag =
-    flag("revision", Kind::Number, "0", "Revision to restore; 0 is the last one of the backup");
-const ALL: Flag = flag(
-    "all",
-    Kind::Switch,
-    "",
-    "Also restore each base, with the changes up to the next one, and fail if revisions, their times or timelines were lost",
-);
-pub(super) const FLAGS: [Flag; 19] =
-    concat_flags(&[&[FROM, IDENTITY, TIMELINE, REVISION, ALL], &access::FLAGS]);
+flags! {
+    const OWN_FLAGS;
+
+    FROM;
+    IDENTITY;
+    TIMELINE;
+    REVISION = "revision", Number, "0",
+        "Revision to restore; 0 selects the latest revision in the backup";
+    ALL = "all", Switch, "",
+        "Also restore every base with the changes that follow it, and fail if any revisions, timestamps or timelines were lost";
+}
+
+pub(super) const FLAGS: [Flag; 19] = concat_flags(&[&OWN_FLAGS, &access::FLAGS]);
 
 pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Failure> {
     let is_json = is_json(given)?;

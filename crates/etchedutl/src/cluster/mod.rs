@@ -16,77 +16,59 @@ mod tests;
 
 use std::path::Path;
 
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_cli::flags;
 
 use crate::Failure;
 use crate::output::Format;
-use crate::usage::Command;
+use crate::usage::{Command, command};
 use directory::ClusterDir;
 use plan::{Client, Member, Plan};
 
-const fn flag(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default, help }
+flags! {
+    DIR = "dir", Text, "cluster", "Directory that holds the cluster's certificates and settings";
+    DAYS = "days", Number32, "365", "Validity of member and client certificates, in days";
+    CLIENT_PORT = "client-port", Number32, "2379", "Port on which members serve clients";
+    PEER_PORT = "peer-port", Number32, "2380", "Port on which members serve their peers";
+    FINISH = "finish", Switch, "",
+        "Once the cluster is running, update the settings so that a member that loses its data cannot vote again. Takes no member arguments";
+    NO_USER = "no-user", Switch, "",
+        "Omit the user name from the certificate, for a client that logs in with a password";
 }
 
-const DIR: Flag =
-    flag("dir", Kind::Text, "cluster", "The folder with all certificates and settings");
-const DAYS: Flag = flag(
-    "days",
-    Kind::Number32,
-    "365",
-    "Days for which certificates of members and clients are valid",
-);
 const RENEWED_DAYS: Flag = Flag {
     default: "",
-    help: "Days for which these certificates are valid; without names, also later ones (default: as before)",
+    help: "Validity of the renewed certificates, in days. If no names are given, it also applies to future certificates (default: unchanged)",
     ..DAYS
 };
-const CLIENT_PORT: Flag = flag("client-port", Kind::Number32, "2379", "The port for clients");
-const PEER_PORT: Flag = flag("peer-port", Kind::Number32, "2380", "The port for other members");
-const FINISH: Flag = flag(
-    "finish",
-    Kind::Switch,
-    "",
-    "Without members, once the cluster runs: write settings with which a member that has lost its data cannot vote again",
-);
-const NO_USER: Flag = flag(
-    "no-user",
-    Kind::Switch,
-    "",
-    "Name no user in the certificate; the client logs in with a password",
-);
-
-const fn command(usage_line: &'static str, about: &'static str, flags: &'static [Flag]) -> Command {
-    Command { usage_line, about, flags, subcommands: &[], valid_arguments: &[] }
-}
 
 pub(crate) const CLUSTER: Command = Command {
     subcommands: &[
-        command("add-client <name>", "Makes the certificate of a client", &[DIR, NO_USER]),
+        command("add-client <name>", "Create a client certificate", &[DIR, NO_USER]),
         command(
             "add-member <name>=<host>[,<host>...]",
-            "Makes the files of a further member",
+            "Create the files for an additional member",
             &[DIR],
         ),
-        command("change-ca trust|sign|finish", "Replaces both CAs, in three steps", &[DIR]),
+        command("change-ca trust|sign|finish", "Replace both CAs in three steps", &[DIR]),
         command(
             "init <name>=<host>[,<host>...]...",
-            "Makes the files of a new cluster",
+            "Create the files for a new cluster",
             &[DIR, DAYS, CLIENT_PORT, PEER_PORT, FINISH],
         ),
-        command("list", "Shows when each certificate expires", &[DIR]),
-        command("move-member <name>=<host>[,<host>...]", "Gives a member other addresses", &[DIR]),
-        command("new-token", "Changes the cluster token, before a restore", &[DIR]),
-        command("remove <name>...", "Takes members or clients out of the folder", &[DIR]),
+        command("list", "Show when each certificate expires", &[DIR]),
+        command("move-member <name>=<host>[,<host>...]", "Change a member's addresses", &[DIR]),
+        command("new-token", "Change the cluster token before a restore", &[DIR]),
+        command("remove <name>...", "Remove members or clients from the directory", &[DIR]),
         command(
             "renew [<name>...]",
-            "Renews certificates, and keeps their keys",
+            "Renew certificates without changing their keys",
             &[DIR, RENEWED_DAYS],
         ),
     ],
     ..command(
         "cluster <subcommand>",
-        "Makes the certificates and settings of a secure cluster",
+        "Manage the certificates and settings of a secure cluster",
         &[],
     )
 };

@@ -9,19 +9,15 @@ use crate::Failure;
 use crate::access::client_config_for;
 use crate::output::Format;
 use crate::{plain, restore};
-use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{ArgumentError, ParsedArguments};
+use etched_cli::flags;
 
-const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default: "", help }
+flags! {
+    pub(crate) FROM = "from", Text, "",
+        "Copy the running etcd at these endpoints into the new data directory --data-dir. Clients can keep writing during the copy. To resume an interrupted copy, run the same command again";
+    pub(crate) FOLLOW = "follow", Switch, "",
+        "With --from: keep copying new writes until you press Ctrl-C";
 }
-
-pub(crate) const FROM: Flag = flag(
-    "from",
-    Kind::Text,
-    "Copy the running etcd at these endpoints into the new data directory --data-dir. Clients may write to the source during the copy. To continue an interrupted copy, run the same command again",
-);
-pub(crate) const FOLLOW: Flag =
-    flag("follow", Kind::Switch, "With --from: continue to copy new writes until you press Ctrl-C");
 
 /// Copies, and returns a summary. `usage` is the usage text of the command.
 ///

@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::ParsedArguments;
+use etched_cli::flags;
 use etched_migrate::Release;
 use etched_migrate::in_place::{InPlaceOutcome, convert};
 use serde_json::json;
@@ -13,18 +14,12 @@ use crate::output::Format;
 use crate::progress::with_progress_bar;
 use crate::{Failure, data_dir, restore};
 
-const fn switch(name: &'static str, help: &'static str) -> Flag {
-    Flag { name, short: None, kind: Kind::Switch, default: "", help }
+flags! {
+    pub(super) IN_PLACE = "in-place", Switch, "",
+        "With --to: convert --data-dir in place. Does nothing if the directory contains no etched data";
+    pub(super) ALL_STOPPED = "all-stopped", Switch, "",
+        "With --in-place: confirm that all members are stopped, which allows lowering the cluster version";
 }
-
-pub(super) const IN_PLACE: Flag = switch(
-    "in-place",
-    "With --to: convert --data-dir itself. Does nothing if it has no data of etched",
-);
-pub(super) const ALL_STOPPED: Flag = switch(
-    "all-stopped",
-    "With --in-place: all members are stopped, so the cluster version may be lowered",
-);
 
 pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Result<String, Failure> {
     let format = Format::simple_or_json(given)?;

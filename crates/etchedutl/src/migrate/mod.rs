@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etched_cli::cobra::{ArgumentError, Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{ArgumentError, Flag, ParsedArguments};
+use etched_cli::flags;
 use etched_cli::go_values::io_reason;
 use etched_config::review::Directory;
 use etched_migrate::{Release, export_for};
@@ -32,31 +33,24 @@ use crate::progress::with_progress_bar;
 use crate::usage::concat_flags;
 use crate::{Failure, access, plain, restore};
 
-const fn flag(name: &'static str, kind: Kind, help: &'static str) -> Flag {
-    Flag { name, short: None, kind, default: "", help }
+flags! {
+    const OWN_FLAGS;
+
+    CHECK = "check", Switch, "",
+        "Check whether etched can convert an etcd data directory, without changing it";
+    DATA_DIR = "data-dir", Text, "",
+        "Required. The etcd data directory for --check, a copy of it for --rehearse, the etched data directory for --to, or the new directory for --from";
+    OUT_DIR = "out-dir", Text, "", "With --to: the new data directory to create";
+    TO = "to", Text, "",
+        "Convert an etched data directory for etcd-3.5, etcd-3.6 or etcd-3.7. The value etcd stands for 3.7 and 3.8";
+    WAL_DIR = "wal-dir", Text, "",
+        "Separate directory for the WAL, if the WAL is not inside the data directory";
 }
 
-const DATA_DIR: Flag = flag(
-    "data-dir",
-    Kind::Text,
-    "Required. With --check: etcd's data directory. With --rehearse: a copy of it. With --to: etched's. With --from: the new one",
-);
-const WAL_DIR: Flag =
-    flag("wal-dir", Kind::Text, "Path to the WAL directory (use --data-dir if none given)");
-const CHECK: Flag = flag(
-    "check",
-    Kind::Switch,
-    "Check whether etched can convert etcd's data directory. Changes nothing",
-);
-const TO: Flag = flag(
-    "to",
-    Kind::Text,
-    "Write a new data directory from etched's, for etcd-3.5, etcd-3.6 or etcd-3.7. The value etcd is for 3.7 and 3.8",
-);
-const OUT_DIR: Flag = flag("out-dir", Kind::Text, "New data directory that --to writes");
 /// The command's flags.
 pub(crate) const FLAGS: [Flag; 26] = concat_flags(&[
-    &[CHECK, DATA_DIR, OUT_DIR, TO, WAL_DIR, copy::FROM, copy::FOLLOW],
+    &OWN_FLAGS,
+    &[copy::FROM, copy::FOLLOW],
     &[rehearse::SNAPSHOT, rehearse::WORK_DIR, settings::FILE],
     &[in_place::IN_PLACE, in_place::ALL_STOPPED],
     &access::CONNECTION,

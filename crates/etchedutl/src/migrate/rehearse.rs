@@ -5,7 +5,8 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::ParsedArguments;
+use etched_cli::flags;
 use etched_config::review::{Directory, MemberSettings, Review};
 use etched_migrate::Release;
 use etched_recover::rehearsal::{Differences, Inconclusive, Rehearsal, RehearsalReport, rehearse};
@@ -16,18 +17,12 @@ use crate::output::Format;
 use crate::progress::with_progress_bar;
 use crate::{Failure, data_dir, plain};
 
-const fn flag(name: &'static str, help: &'static str) -> Flag {
-    Flag { name, short: None, kind: Kind::Text, default: "", help }
+flags! {
+    pub(super) SNAPSHOT = "rehearse", Text, "",
+        "Rehearse the migration with this etcd snapshot and a later copy of the member's data directory in --data-dir. Neither is modified";
+    pub(super) WORK_DIR = "work-dir", Text, "",
+        "With --rehearse: directory for temporary files, which need twice the size of the database (default: the system's temporary directory)";
 }
-
-pub(super) const SNAPSHOT: Flag = flag(
-    "rehearse",
-    "Rehearse the move with this snapshot of etcd, and a later copy of the member's directory in --data-dir. Only reads both",
-);
-pub(super) const WORK_DIR: Flag = flag(
-    "work-dir",
-    "With --rehearse: folder for temporary files of twice the size of the database (the system's if none given)",
-);
 
 /// The default of both servers.
 const QUOTA_BYTES: u64 = 2 << 30;

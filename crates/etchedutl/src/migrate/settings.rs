@@ -2,18 +2,16 @@
 
 use std::path::Path;
 
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::ParsedArguments;
+use etched_cli::flags;
 use etched_config::review::{self, Directory, Review};
 
 use crate::Failure;
 
-pub(super) const FILE: Flag = Flag {
-    name: "settings",
-    short: None,
-    kind: Kind::Text,
-    default: "",
-    help: "With --rehearse, --check or --to: check the member's settings in this config file, file of variables, static pod, systemd unit or compose file",
-};
+flags! {
+    pub(super) FILE = "settings", Text, "",
+        "With --rehearse, --check or --to: check the member's settings in this config file, environment file, static pod manifest, systemd unit or Compose file";
+}
 
 /// Reviews the settings file as a start on `directory` would. Without the flag, reviews the defaults.
 pub(super) fn review(

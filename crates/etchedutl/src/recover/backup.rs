@@ -6,20 +6,18 @@
 use std::path::PathBuf;
 
 use etched_backup::{Backup, Error, KeyRange, Repository, Span, Timeline, block_on};
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::ParsedArguments;
+use etched_cli::flags;
 use etched_recover::Directory;
 use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::Failure;
 
-pub(super) const FROM: Flag = Flag {
-    name: "from",
-    short: None,
-    kind: Kind::Text,
-    default: "",
-    help: "Location of a backup by \"etchedutl backup run\": says whether it is newer than the directories",
-};
+flags! {
+    pub(super) FROM = "from", Text, "",
+        "Location of a backup written by \"etchedutl backup run\". The report shows whether the backup is newer than the directories";
+}
 
 /// The end of a backup.
 #[derive(Serialize)]

@@ -12,7 +12,8 @@ mod report;
 
 use std::path::PathBuf;
 
-use etched_cli::cobra::{Flag, Kind, ParsedArguments};
+use etched_cli::cobra::{Flag, ParsedArguments};
+use etched_cli::flags;
 use etched_recover::{Comparison, Directory, ReadError, RecoverError, compare};
 
 use crate::output::Format;
@@ -21,24 +22,17 @@ use crate::{Failure, restore};
 
 use report::{NewCluster, Report};
 
-const APPLY: Flag = Flag {
-    name: "apply",
-    short: None,
-    kind: Kind::Switch,
-    default: "",
-    help: "Make a data directory for a new cluster from the most advanced directory",
-};
+flags! {
+    APPLY = "apply", Switch, "",
+        "Create a data directory for a new cluster from the most up-to-date directory";
+    WITHOUT_LOG = "without-log", Switch, "",
+        "Recover a single directory whose WAL is lost, using only its database. The last few minutes of writes will be missing";
+}
+
 const BUMP: Flag = Flag {
     default: "",
-    help: "How much to increase the latest revision (default: 1000000000 if writes may be missing, otherwise 0)",
+    help: "Amount to add to the recovered revision (default: 1000000000 if writes may be missing, otherwise 0)",
     ..restore::BUMP
-};
-const WITHOUT_LOG: Flag = Flag {
-    name: "without-log",
-    short: None,
-    kind: Kind::Switch,
-    default: "",
-    help: "Use only the store of a single directory, because its write-ahead log is lost. The last minutes are missing",
 };
 /// The command's flags.
 pub(crate) const FLAGS: [Flag; 12] = [
