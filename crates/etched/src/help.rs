@@ -12,11 +12,11 @@ pub const USAGE: &str = "\
 Usage:
 
   etched [flags]
-    Run a server. Without flags it serves clients on http://localhost:2379
-    and keeps its data in default.etcd in this folder.
+    Run a server. By default, it serves clients at http://localhost:2379
+    and stores its data in default.etcd in the current directory.
 
   etched --config-file <file>
-    Run a server with the settings in a YAML or JSON file.
+    Run a server with the settings from a YAML or JSON file.
 
   etched --version
     Print the version.
@@ -24,7 +24,7 @@ Usage:
   etched -h | --help
     Print this help.
 
-Every flag can also be set by an environment variable: --data-dir by ETCD_DATA_DIR.
+Every flag also has an environment variable, such as ETCD_DATA_DIR for --data-dir.
 ";
 
 /// This server's own version.
@@ -101,7 +101,7 @@ fn describe(flag: &Flag) -> String {
     };
     let note = match flag.support {
         FlagSupport::Effective => String::new(),
-        FlagSupport::NoEffect(reason) => format!(" No effect here: {reason}."),
+        FlagSupport::NoEffect(reason) => format!(" No effect in etched: {reason}."),
     };
     let mut text = format!("  --{}{default}\n    {}{note}\n", flag.name, flag.help);
     if flag.kind == Kind::Gates {

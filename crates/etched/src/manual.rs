@@ -7,21 +7,21 @@ use etched_config::flags::{FlagSupport, GROUPS};
 
 /// The page of the server.
 pub fn etched() -> String {
-    let page = Page::new("etched", "a key-value server with the API of etcd")
+    let page = Page::new("etched", "an etcd-compatible key-value server")
         .section("SYNOPSIS")
         .preformatted(
             "etched [flags]\netched --config-file FILE\netched gateway start [flags]\netched grpc-proxy start [flags]",
         )
         .section("DESCRIPTION")
         .paragraph(
-            "Without flags, etched serves clients on http://localhost:2379 and keeps its data in the folder \
-             default.etcd of the working directory. Flags, variables and the config file are those of etcd.",
+            "By default, etched serves clients at http://localhost:2379 and stores its data in default.etcd in the \
+             current directory. It accepts the same flags, environment variables and config file as etcd.",
         )
         .section("OPTIONS")
         .paragraph(
-            "Each flag can also be set by a variable: --data-dir by ETCD_DATA_DIR. The server does not start if a \
-             setting has both. With --config-file, all other flags and variables are ignored. In that file, the \
-             settings of TLS are in the sections client-transport-security and peer-transport-security.",
+            "Every flag also has an environment variable, such as ETCD_DATA_DIR for --data-dir. The server refuses to \
+             start if both are set. With --config-file, all other flags and variables are ignored. In that file, \
+             TLS settings belong in the sections client-transport-security and peer-transport-security.",
         );
     let page = GROUPS.iter().fold(page, |page, (group, flags)| {
         let Some(title) = help::title(*group) else { return page };
@@ -32,21 +32,21 @@ pub fn etched() -> String {
             };
             let note = match flag.support {
                 FlagSupport::Effective => String::new(),
-                FlagSupport::NoEffect(reason) => format!(" No effect here: {reason}."),
+                FlagSupport::NoEffect(reason) => format!(" No effect in etched: {reason}."),
             };
             page.entry(&format!("--{}", flag.name), &format!("{}{default}{note}", flag.help))
         })
     });
     page.section("FILES")
-        .entry("/etc/etched.env", "The settings of the systemd unit etched.service.")
-        .entry("/var/lib/etched", "The data directory of the systemd unit.")
+        .entry("/etc/etched.env", "Settings for the systemd unit etched.service.")
+        .entry("/var/lib/etched", "The data directory that the systemd unit uses.")
         .section("EXIT STATUS")
-        .entry("0", "The cluster removed this member. Its data directory cannot be used again.")
         .entry(
-            "1",
-            "The server cannot start, or cannot continue. The last line of its log says why.",
+            "0",
+            "This member was removed from the cluster. Its data directory cannot be used again.",
         )
-        .entry("2", "An argument cannot be read.")
+        .entry("1", "The server could not start or continue. The last log line gives the reason.")
+        .entry("2", "A command-line argument is invalid.")
         .section("SEE ALSO")
         .paragraph("etchedutl(1)")
         .into_text()

@@ -14,9 +14,9 @@ use etched_config::flags::{self, Group, Kind};
 pub(crate) const COMMANDS: &str = "
 Other commands:
 
-  etched gateway start [flags]      Pass TCP connections on to the members of a cluster.
-  etched grpc-proxy start [flags]   Pass gRPC calls on, and share watches between clients.
-  etched completion <shell>         Print a script that completes arguments in a shell.
+  etched gateway start [flags]      Forward TCP connections to the members of a cluster.
+  etched grpc-proxy start [flags]   Forward gRPC requests, and share watches between clients.
+  etched completion <shell>         Print a shell completion script.
   etched man                        Print the manual page.
   etchedutl                         Back up, restore, migrate, and open the console.
 
@@ -50,7 +50,7 @@ fn tool() -> Tool {
     let shown = flags::all().filter(|flag| flag.group != Group::Ignored);
     let server = CompletionContext {
         command_path: String::new(),
-        words: vec![("completion", "print a script that completes arguments in a shell")],
+        words: vec![("completion", "Print a shell completion script")],
         flags: shown.map(as_cobra).collect(),
         takes_file: false,
     };

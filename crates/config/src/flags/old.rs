@@ -61,7 +61,7 @@ pub fn successor(name: &str) -> Option<Successor> {
         "experimental-snapshot-catch-up-entries" => flag("snapshot-catchup-entries")?,
         "log-output" => LogOutput,
         "debug" => Debug,
-        "log-package-levels" => NoEffect("--log-level counts for the whole log"),
+        "log-package-levels" => NoEffect("--log-level applies to the whole log"),
         "next-cluster-version-compatible" => NoEffect("it only lets etcd 3.4 read data of 3.5"),
         "enable-v2" | "experimental-enable-v2v3" => V2Api,
         "proxy" => V2Proxy,

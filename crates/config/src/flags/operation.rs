@@ -8,7 +8,7 @@ pub(super) const AUTH: &[Flag] = &[
         "auth-token",
         Kind::Text,
         "simple",
-        "Kind of token and its options: simple or jwt.",
+        "Type of authentication token, simple or jwt, followed by its options.",
     )
     .yaml("auth-token"),
     Flag::new(
@@ -16,7 +16,7 @@ pub(super) const AUTH: &[Flag] = &[
         "bcrypt-cost",
         Kind::Unsigned,
         "10",
-        "Cost of storing a password, 4 to 31.",
+        "Work factor for hashing passwords with bcrypt, from 4 to 31.",
     )
     .yaml("bcrypt-cost"),
     Flag::new(
@@ -24,7 +24,7 @@ pub(super) const AUTH: &[Flag] = &[
         "auth-token-ttl",
         Kind::Unsigned,
         "300",
-        "Seconds a simple token lives after its last use.",
+        "Number of seconds for which a simple token stays valid after its last use.",
     )
     .yaml("auth-token-ttl"),
 ];
@@ -35,7 +35,7 @@ pub(super) const MONITORING: &[Flag] = &[
         "enable-pprof",
         Kind::Bool,
         "false",
-        "Serve profiles under /debug/pprof/ on the client URLs.",
+        "Serve profiles at /debug/pprof/ on the client URLs.",
     )
     .yaml("enable-pprof"),
     Flag::new(
@@ -43,7 +43,7 @@ pub(super) const MONITORING: &[Flag] = &[
         "metrics",
         Kind::Text,
         "basic",
-        "basic or extensive (with histograms of gRPC handling times).",
+        "Level of detail of the metrics: basic, or extensive to add histograms of gRPC latency.",
     )
     .yaml("metrics"),
     Flag::new(
@@ -51,24 +51,24 @@ pub(super) const MONITORING: &[Flag] = &[
         "listen-metrics-urls",
         Kind::Urls,
         "",
-        "URLs to listen on for /metrics and health alone.",
+        "Additional URLs that serve only /metrics and the health checks.",
     )
     .yaml("listen-metrics-urls"),
 ];
 
 pub(super) const LOGGING: &[Flag] = &[
-    Flag::new(Group::Logging, "logger", Kind::Text, "zap", "Kind of log; only zap.").yaml("logger"),
-    Flag::new(Group::Logging, "log-outputs", Kind::TextSet, "default", "Comma-separated places for the log: default (stderr), stderr, stdout, systemd/journal or files.").yaml("log-outputs"),
-    Flag::new(Group::Logging, "log-level", Kind::Text, "info", "Least level that is logged: debug, info, warn, error, panic or fatal.").yaml("log-level"),
-    Flag::new(Group::Logging, "log-format", Kind::Text, "json", "json or console. When not given, a terminal gets console.").yaml("log-format"),
-    Flag::new(Group::Logging, "enable-log-rotation", Kind::Bool, "false", "Begin a new log file when the one in log-outputs has grown.").yaml("enable-log-rotation"),
-    Flag::new(Group::Logging, "log-rotation-config-json", Kind::Text, "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", "When that happens and what is kept: maxsize (MB), maxage (days), maxbackups, localtime, compress.").yaml("log-rotation-config-json"),
+    Flag::new(Group::Logging, "logger", Kind::Text, "zap", "Logger to use. The only valid value is zap.").yaml("logger"),
+    Flag::new(Group::Logging, "log-outputs", Kind::TextSet, "default", "Comma-separated log destinations: default (stderr), stderr, stdout, systemd/journal or file paths.").yaml("log-outputs"),
+    Flag::new(Group::Logging, "log-level", Kind::Text, "info", "Lowest severity to log, from debug through info, warn, error and panic to fatal.").yaml("log-level"),
+    Flag::new(Group::Logging, "log-format", Kind::Text, "json", "Log format: json or console. If this flag is not set, output to a terminal uses console.").yaml("log-format"),
+    Flag::new(Group::Logging, "enable-log-rotation", Kind::Bool, "false", "Rotate the log file named in --log-outputs when it reaches its size limit.").yaml("enable-log-rotation"),
+    Flag::new(Group::Logging, "log-rotation-config-json", Kind::Text, "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": false}", "Log rotation settings, as a JSON object with the keys maxsize (MB), maxage (days), maxbackups, localtime and compress.").yaml("log-rotation-config-json"),
 ];
 
 pub(super) const AUDIT: &[Flag] = &[
-    Flag::new(Group::Audit, "audit-log-outputs", Kind::TextSet, "", "Comma-separated places for a log of all writes, refusals and logins: stderr, stdout, systemd/journal or files. Without any, there is no audit log.").yaml("audit-log-outputs"),
-    Flag::new(Group::Audit, "audit-log-exclude-prefixes", Kind::TextSet, "", "Comma-separated prefixes of keys whose changes are left out, such as /registry/leases/.").yaml("audit-log-exclude-prefixes"),
-    Flag::new(Group::Audit, "audit-log-rotation-config-json", Kind::Text, "{\"maxsize\": 100, \"maxbackups\": 10}", "When a new file begins and what is kept, as in log-rotation-config-json.").yaml("audit-log-rotation-config-json"),
+    Flag::new(Group::Audit, "audit-log-outputs", Kind::TextSet, "", "Comma-separated destinations for an audit log of all writes, denied requests and logins: stderr, stdout, systemd/journal or file paths. Empty disables the audit log.").yaml("audit-log-outputs"),
+    Flag::new(Group::Audit, "audit-log-exclude-prefixes", Kind::TextSet, "", "Comma-separated key prefixes whose changes are omitted from the audit log, such as /registry/leases/.").yaml("audit-log-exclude-prefixes"),
+    Flag::new(Group::Audit, "audit-log-rotation-config-json", Kind::Text, "{\"maxsize\": 100, \"maxbackups\": 10}", "Rotation settings for the audit log, in the format of --log-rotation-config-json.").yaml("audit-log-rotation-config-json"),
 ];
 
 pub(super) const TRACING: &[Flag] = &[
@@ -85,7 +85,7 @@ pub(super) const TRACING: &[Flag] = &[
         "distributed-tracing-address",
         Kind::Text,
         "localhost:4317",
-        "Address of the collector, for OTLP over gRPC.",
+        "Address of the collector, which receives OTLP over gRPC.",
     )
     .yaml("distributed-tracing-address"),
     Flag::new(
@@ -93,7 +93,7 @@ pub(super) const TRACING: &[Flag] = &[
         "distributed-tracing-service-name",
         Kind::Text,
         "etcd",
-        "Name of the service in traces.",
+        "Service name to report in traces.",
     )
     .yaml("distributed-tracing-service-name"),
     Flag::new(
@@ -101,7 +101,7 @@ pub(super) const TRACING: &[Flag] = &[
         "distributed-tracing-instance-id",
         Kind::Text,
         "",
-        "Id of this member in traces.",
+        "Instance ID that identifies this member in traces.",
     )
     .yaml("distributed-tracing-instance-id"),
     Flag::new(
@@ -109,7 +109,7 @@ pub(super) const TRACING: &[Flag] = &[
         "distributed-tracing-sampling-rate",
         Kind::Signed,
         "0",
-        "How many of a million requests are traced, if the client does not decide.",
+        "Number of requests per million to trace, unless the client has made the sampling decision.",
     )
     .yaml("distributed-tracing-sampling-rate"),
 ];
@@ -120,7 +120,7 @@ pub(super) const FEATURES: &[Flag] = &[
         "corrupt-check-time",
         Kind::Duration,
         "0s",
-        "Period of the check of the store's hash, with all members, 0 for never.",
+        "Interval at which the database hashes of all members are compared; 0 disables this check.",
     )
     .yaml("corrupt-check-time"),
     Flag::new(
@@ -128,7 +128,7 @@ pub(super) const FEATURES: &[Flag] = &[
         "compact-hash-check-time",
         Kind::Duration,
         "1m0s",
-        "Period of the comparison of compaction hashes.",
+        "Interval at which the members' compaction hashes are compared.",
     )
     .yaml("compact-hash-check-time"),
     Flag::new(
@@ -136,7 +136,7 @@ pub(super) const FEATURES: &[Flag] = &[
         "compaction-batch-limit",
         Kind::Signed,
         "0",
-        "Revisions removed in one batch of a compaction, 0 for 1000.",
+        "Number of revisions that a compaction removes in one batch; 0 means 1000.",
     )
     .yaml("compaction-batch-limit"),
     Flag::new(
@@ -144,7 +144,7 @@ pub(super) const FEATURES: &[Flag] = &[
         "compaction-sleep-interval",
         Kind::Duration,
         "0s",
-        "Pause between the batches of a compaction, 0 for 10ms.",
+        "Pause between the batches of a compaction; 0 means 10ms.",
     )
     .yaml("compaction-sleep-interval"),
     Flag::new(
@@ -152,7 +152,7 @@ pub(super) const FEATURES: &[Flag] = &[
         "watch-progress-notify-interval",
         Kind::Duration,
         "0s",
-        "Period of progress notifications to watchers, 0 for 10m.",
+        "Interval between progress notifications to watchers; 0 means 10m.",
     )
     .yaml("watch-progress-notify-interval"),
     Flag::new(
@@ -160,7 +160,7 @@ pub(super) const FEATURES: &[Flag] = &[
         "downgrade-check-time",
         Kind::Duration,
         "5s",
-        "Period of the check whether a downgrade is done, 0 for never.",
+        "Interval between checks of whether a downgrade has finished; 0 disables them.",
     )
     .yaml("downgrade-check-time"),
     Flag::new(
@@ -168,7 +168,7 @@ pub(super) const FEATURES: &[Flag] = &[
         "warning-apply-duration",
         Kind::Duration,
         "100ms",
-        "Log a warning when applying a request takes longer.",
+        "Log a warning if applying a request takes longer than this.",
     )
     .yaml("warning-apply-duration"),
     Flag::new(
@@ -176,7 +176,7 @@ pub(super) const FEATURES: &[Flag] = &[
         "warning-unary-request-duration",
         Kind::Duration,
         "300ms",
-        "Log a warning when answering a request takes longer, 0 for 300ms.",
+        "Log a warning if a unary request takes longer than this; 0 means 300ms.",
     )
     .yaml("warning-unary-request-duration"),
     Flag::new(
@@ -184,17 +184,17 @@ pub(super) const FEATURES: &[Flag] = &[
         "bootstrap-defrag-threshold-megabytes",
         Kind::Unsigned,
         "0",
-        "Defragment at start when that frees at least so much, 0 for never.",
+        "Defragment at startup if that would free at least this many megabytes; 0 disables this.",
     )
     .yaml("bootstrap-defrag-threshold-megabytes"),
-    Flag::new(Group::Features, "max-learners", Kind::Signed, "1", "Most learners at one time.")
+    Flag::new(Group::Features, "max-learners", Kind::Signed, "1", "Maximum number of learners in the cluster.")
         .yaml("max-learners"),
     Flag::new(
         Group::Features,
         "snapshot-catchup-entries",
         Kind::Unsigned,
         "5000",
-        "Log entries kept for slow followers behind a snapshot.",
+        "Number of raft log entries to retain, so that a slow follower can catch up without a snapshot.",
     )
     .yaml("snapshot-catchup-entries"),
 ];
@@ -205,7 +205,7 @@ pub(super) const UNSAFE: &[Flag] = &[
         "force-new-cluster",
         Kind::Bool,
         "false",
-        "Make a cluster of one member from existing data.",
+        "Turn the existing data into a new cluster that has only this member.",
     )
     .yaml("force-new-cluster"),
     Flag::new(
@@ -213,7 +213,7 @@ pub(super) const UNSAFE: &[Flag] = &[
         "unsafe-no-fsync",
         Kind::Bool,
         "false",
-        "Never wait for the disk. A power failure then loses acknowledged writes.",
+        "Never call fsync. A power failure can then lose acknowledged writes.",
     )
     .yaml("unsafe-no-fsync"),
 ];

@@ -3,28 +3,28 @@
 use super::{Flag, Group, Kind};
 
 pub(super) const SECURITY: &[Flag] = &[
-    Flag::new(Group::Security, "cert-file", Kind::Text, "", "Server certificate for clients.")
+    Flag::new(Group::Security, "cert-file", Kind::Text, "", "Server certificate file for client connections.")
         .yaml("client-transport-security.cert-file"),
-    Flag::new(Group::Security, "key-file", Kind::Text, "", "Key of the server certificate.")
+    Flag::new(Group::Security, "key-file", Kind::Text, "", "Private key file for --cert-file.")
         .yaml("client-transport-security.key-file"),
     Flag::new(
         Group::Security,
         "client-cert-file",
         Kind::Text,
         "",
-        "Certificate when this server connects to itself, instead of cert-file.",
+        "Certificate file to use instead of --cert-file when this server connects to itself.",
     )
     .yaml("client-transport-security.client-cert-file")
-    .no_effect("it is checked, but this server does not dial itself"),
-    Flag::new(Group::Security, "client-key-file", Kind::Text, "", "Key of client-cert-file.")
+    .no_effect("the file is validated, but etched never connects to itself"),
+    Flag::new(Group::Security, "client-key-file", Kind::Text, "", "Private key file for --client-cert-file.")
         .yaml("client-transport-security.client-key-file")
-        .no_effect("it is checked, but this server does not dial itself"),
+        .no_effect("the file is validated, but etched never connects to itself"),
     Flag::new(
         Group::Security,
         "client-cert-auth",
         Kind::Bool,
         "false",
-        "Only take clients with a certificate of the trusted CA.",
+        "Require clients to present a certificate signed by a trusted CA.",
     )
     .yaml("client-transport-security.client-cert-auth"),
     Flag::new(
@@ -32,36 +32,36 @@ pub(super) const SECURITY: &[Flag] = &[
         "client-crl-file",
         Kind::Text,
         "",
-        "File with the revoked client certificates.",
+        "File that lists revoked client certificates (CRL).",
     ),
     Flag::new(
         Group::Security,
         "client-cert-allowed-hostname",
         Kind::TextList,
         "",
-        "Comma-separated host names, one of which a client certificate must carry.",
+        "Comma-separated host names. A client certificate must be valid for one of them.",
     )
     .yaml("client-transport-security.allowed-hostname"),
-    Flag::new(Group::Security, "trusted-ca-file", Kind::Text, "", "CA certificates for clients.")
+    Flag::new(Group::Security, "trusted-ca-file", Kind::Text, "", "File of CA certificates used to verify clients.")
         .yaml("client-transport-security.trusted-ca-file"),
     Flag::new(
         Group::Security,
         "auto-tls",
         Kind::Bool,
         "false",
-        "Make a self-signed server certificate for clients.",
+        "Generate a self-signed certificate for client connections.",
     )
     .yaml("client-transport-security.auto-tls"),
-    Flag::new(Group::Security, "peer-cert-file", Kind::Text, "", "Certificate for other members.")
+    Flag::new(Group::Security, "peer-cert-file", Kind::Text, "", "Certificate file for connections between members.")
         .yaml("peer-transport-security.cert-file"),
-    Flag::new(Group::Security, "peer-key-file", Kind::Text, "", "Key of peer-cert-file.")
+    Flag::new(Group::Security, "peer-key-file", Kind::Text, "", "Private key file for --peer-cert-file.")
         .yaml("peer-transport-security.key-file"),
     Flag::new(
         Group::Security,
         "peer-client-cert-file",
         Kind::Text,
         "",
-        "Certificate when connecting to other members, instead of peer-cert-file.",
+        "Certificate file to use instead of --peer-cert-file when connecting to other members.",
     )
     .yaml("peer-transport-security.client-cert-file"),
     Flag::new(
@@ -69,7 +69,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "peer-client-key-file",
         Kind::Text,
         "",
-        "Key of peer-client-cert-file.",
+        "Private key file for --peer-client-cert-file.",
     )
     .yaml("peer-transport-security.client-key-file"),
     Flag::new(
@@ -77,7 +77,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "peer-client-cert-auth",
         Kind::Bool,
         "false",
-        "Only take members with a certificate of the trusted CA.",
+        "Require other members to present a certificate signed by a trusted CA.",
     )
     .yaml("peer-transport-security.client-cert-auth"),
     Flag::new(
@@ -85,7 +85,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "peer-trusted-ca-file",
         Kind::Text,
         "",
-        "CA certificates for members.",
+        "File of CA certificates used to verify other members.",
     )
     .yaml("peer-transport-security.trusted-ca-file"),
     Flag::new(
@@ -93,7 +93,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "peer-auto-tls",
         Kind::Bool,
         "false",
-        "Make a self-signed certificate for members.",
+        "Generate a self-signed certificate for connections between members.",
     )
     .yaml("peer-transport-security.auto-tls"),
     Flag::new(
@@ -101,7 +101,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "self-signed-cert-validity",
         Kind::Unsigned,
         "1",
-        "Years a self-signed certificate is valid.",
+        "Number of years for which a generated self-signed certificate is valid.",
     )
     .yaml("self-signed-cert-validity"),
     Flag::new(
@@ -109,14 +109,14 @@ pub(super) const SECURITY: &[Flag] = &[
         "peer-crl-file",
         Kind::Text,
         "",
-        "File with the revoked certificates of members.",
+        "File that lists revoked peer certificates (CRL).",
     ),
     Flag::new(
         Group::Security,
         "peer-cert-allowed-cn",
         Kind::TextList,
         "",
-        "Comma-separated common names, one of which the certificate of a member must carry.",
+        "Comma-separated common names. A peer certificate must have one of them.",
     )
     .yaml("peer-transport-security.allowed-cn"),
     Flag::new(
@@ -124,7 +124,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "peer-cert-allowed-hostname",
         Kind::TextList,
         "",
-        "Comma-separated host names, one of which the certificate of a member must carry.",
+        "Comma-separated host names. A peer certificate must be valid for one of them.",
     )
     .yaml("peer-transport-security.allowed-hostname"),
     Flag::new(
@@ -132,7 +132,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "cipher-suites",
         Kind::TextList,
         "",
-        "Comma-separated TLS cipher suites; empty for all.",
+        "TLS cipher suites to allow, separated by commas; empty allows all supported suites.",
     )
     .yaml("cipher-suites"),
     Flag::new(
@@ -140,7 +140,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "peer-skip-client-san-verification",
         Kind::Bool,
         "false",
-        "Do not compare the certificate of a member with its address.",
+        "Do not check that a connecting member's certificate matches its address.",
     )
     .yaml("peer-transport-security.skip-client-san-verification"),
     Flag::new(
@@ -148,7 +148,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "tls-min-version",
         Kind::Text,
         "TLS1.2",
-        "Smallest TLS version: TLS1.2 or TLS1.3.",
+        "Oldest TLS version to allow: TLS1.2 or TLS1.3.",
     )
     .yaml("tls-min-version"),
     Flag::new(
@@ -156,7 +156,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "tls-max-version",
         Kind::Text,
         "",
-        "Largest TLS version: TLS1.2 or TLS1.3; empty for the largest there is.",
+        "Newest TLS version to allow: TLS1.2 or TLS1.3; empty sets no limit.",
     )
     .yaml("tls-max-version"),
     Flag::new(
@@ -164,7 +164,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "cors",
         Kind::Origins,
         "*",
-        "Comma-separated origins from which browsers may ask, * for any.",
+        "Comma-separated origins from which browsers may send requests; * allows any origin.",
     )
     .yaml("cors"),
     Flag::new(
@@ -172,7 +172,7 @@ pub(super) const SECURITY: &[Flag] = &[
         "host-whitelist",
         Kind::TextSet,
         "*",
-        "Comma-separated host names that HTTP requests without TLS may name, * for any.",
+        "Comma-separated host names to accept in the Host header of HTTP requests without TLS; * allows any name.",
     )
     .yaml("host-whitelist"),
 ];

@@ -34,29 +34,29 @@ macro_rules! gates {
 }
 
 gates! {
-    CompactHashCheck, Alpha, true, "compare hashes with the other members at every compaction";
-    FastLeaseKeepAlive, Beta, true, "answer a keepalive of a known lease without waiting for apply";
-    InitialCorruptCheck, Alpha, false, "compare hashes with the other members before serving";
-    LeaseCheckpoint, Alpha, false, "keep the remaining time of leases over a change of leader";
-    LeaseCheckpointPersist, Alpha, false, "keep it over a restart too; needs LeaseCheckpoint";
-    PriorityRequest, Alpha, false, "let lease revokes pass when requests pile up; changes nothing here";
-    SetMemberLocalAddr, Alpha, false, "dial peers from the address in initial-advertise-peer-urls";
-    StopGRPCServiceOnDefrag, Alpha, false, "report NOT_SERVING while a defragmentation runs";
-    TxnModeWriteWithSharedBuffer, Beta, true, "share one read buffer inside a transaction; changes nothing here";
-    FastFailover, Own, true, "replace a dead leader at once, and repeat the writes it lost";
-    AvoidLeadership, Own, false, "lead only while no other member can";
-    SelfRepair, Own, true, "compare data with the other members, and replace a damaged store by theirs";
-    HideUnjoinedMember, Own, true, "hold gRPC connections while this member cannot join the others, and they have a quorum";
-    AutoJoin, Own, false, "join as a learner without a command, also after the loss of the log or the volume";
-    AlwaysJoin, Own, false, "with AutoJoin: also after a removal, and however many members have lost their volumes";
-    AutoDisarm, Own, true, "disarm NOSPACE when there is space again";
-    AutoDefrag, Own, true, "defragment when much of the store's file is unused";
-    CompactNearQuota, Own, false, "compact the oldest revisions near the quota";
-    KeepLogForAbsentMembers, Own, true, "keep up to 256 MiB of log in memory for members that are away";
-    HoldClusterVersion, Own, false, "keep the cluster version of an older etcd, so that this etcd can come back";
-    ReplaceUselessLeader, Own, true, "transfer the leadership if the leader is starved, or its links lose large packets";
-    NonBlockingDefrag, Newer, true, "serve requests during a defragmentation, as etcd 3.8 does; changes nothing here";
-    RedirectClients, Own, false, "send Go's clients to their other endpoints while this member cannot serve";
+    CompactHashCheck, Alpha, true, "compare data hashes between members at every compaction";
+    FastLeaseKeepAlive, Beta, true, "renew a known lease without waiting for pending entries to be applied";
+    InitialCorruptCheck, Alpha, false, "compare data hashes with the other members before serving clients";
+    LeaseCheckpoint, Alpha, false, "preserve the remaining TTL of leases across leader changes";
+    LeaseCheckpointPersist, Alpha, false, "also preserve the remaining TTL across restarts; requires LeaseCheckpoint";
+    PriorityRequest, Alpha, false, "give lease revocations priority under overload; has no effect in etched";
+    SetMemberLocalAddr, Alpha, false, "connect to peers from the address in --initial-advertise-peer-urls";
+    StopGRPCServiceOnDefrag, Alpha, false, "report NOT_SERVING to gRPC health checks during a defragmentation";
+    TxnModeWriteWithSharedBuffer, Beta, true, "share one read buffer within a transaction; has no effect in etched";
+    FastFailover, Own, true, "replace a dead leader immediately, and retry the writes that were lost with it";
+    AvoidLeadership, Own, false, "act as leader only if no other member can";
+    SelfRepair, Own, true, "compare data with the other members, and replace a corrupt database with a peer's copy";
+    HideUnjoinedMember, Own, true, "leave gRPC connections waiting while this member cannot join a cluster that has a quorum without it";
+    AutoJoin, Own, false, "join the cluster automatically as a learner, including after the loss of the WAL or the volume";
+    AlwaysJoin, Own, false, "with AutoJoin, also rejoin after being removed, and regardless of how many members have lost their volumes";
+    AutoDisarm, Own, true, "clear the NOSPACE alarm once space is available again";
+    AutoDefrag, Own, true, "defragment automatically when much of the database file is unused";
+    CompactNearQuota, Own, false, "compact the oldest revisions when the database approaches its quota";
+    KeepLogForAbsentMembers, Own, true, "keep up to 256 MiB of raft log in memory, so that an offline member can catch up";
+    HoldClusterVersion, Own, false, "keep the cluster version of an older etcd, so that you can roll back to that etcd";
+    ReplaceUselessLeader, Own, true, "transfer leadership if the leader is starved of CPU, or if its links drop large packets";
+    NonBlockingDefrag, Newer, true, "serve requests during a defragmentation, as etcd 3.8 does; etched always does this";
+    RedirectClients, Own, false, "redirect Go clients to their other endpoints while this member cannot serve requests";
     EagerWatchProgress, Own, true, "after a progress request, notify the stream's watchers of new revisions for 120 ms";
 }
 
@@ -95,12 +95,12 @@ impl Gate {
     pub const fn why_without_effect(self) -> Option<&'static str> {
         match self {
             Self::FastLeaseKeepAlive => {
-                Some("what is committed is applied already when a keepalive comes")
+                Some("committed entries are already applied when a keepalive arrives")
             }
             Self::PriorityRequest => Some(
-                "requests do not pile up between commit and apply here, and ended leases are revoked ahead of all",
+                "requests do not queue between commit and apply, and expired leases are always revoked first",
             ),
-            Self::TxnModeWriteWithSharedBuffer => Some("it concerns buffers of bbolt"),
+            Self::TxnModeWriteWithSharedBuffer => Some("etched does not use bbolt"),
             Self::NonBlockingDefrag => Some("a defragmentation never blocks requests"),
             _ => None,
         }
