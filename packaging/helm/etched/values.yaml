@@ -1,239 +1,245 @@
-# Values of the chart etched. README.md describes the cluster that they make. Where Bitnami's chart for etcd has a value
-# for the same thing, it has the same name here.
+# Values for the etched chart. README.md describes the resulting cluster. Values that also exist in Bitnami's etcd chart
+# have the same names here.
 
-# The name in front of all objects is RELEASE-etcd, or RELEASE alone if that contains "etcd". Charts of other programs
-# expect these names. You cannot change the name later.
+# Object names start with RELEASE-etcd, or with RELEASE alone if the release name contains "etcd". Other charts expect
+# these names. The name cannot be changed after installation.
 nameOverride: etcd
-# Replaces the whole name.
+# Overrides the full name.
 fullnameOverride: ""
 # The DNS domain of the Kubernetes cluster.
 clusterDomain: cluster.local
-# Labels and annotations for all objects and pods. The volume claims that the StatefulSet makes do not get them.
+# Labels and annotations for all objects and pods, except the volume claims that the StatefulSet creates.
 commonLabels: {}
 commonAnnotations: {}
 
 image:
   # The registry, if it is not part of `repository`.
   registry: ""
-  # The image of etched. You have to set this value: docs/KUBERNETES.md says how to build the image.
+  # Required. The etched image; docs/KUBERNETES.md explains how to build it.
   repository: ""
-  # By default, the version of the chart. A running store whose tag is a version of etcd keeps that tag, with a warning.
+  # Defaults to the chart's version. If a running cluster has an etcd version as its tag, the chart keeps that tag and
+  # prints a warning.
   tag: ""
-  # Replaces the tag: `sha256:...`.
+  # An image digest (`sha256:...`), which overrides the tag.
   digest: ""
-  # When Kubernetes asks the registry for the image.
+  # The image pull policy.
   pullPolicy: IfNotPresent
-  # Names of secrets with a login for the registry.
+  # The names of Secrets with registry credentials.
   pullSecrets: []
 
-# Members of the cluster: 1, 3 or 5. A higher number is enough to grow. Before you lower it, read "Scale" in README.md.
+# The number of members: 1, 3 or 5. To scale up, just raise it. Before you scale down, read "Scale" in README.md.
 replicaCount: 3
-# A pod with an empty or damaged volume joins the cluster by itself, and replaces the member that it was. It needs the secret
-# of `auth.join` for that. A new cluster forms only when all its pods run.
+# Lets a pod with an empty or corrupt volume rejoin the cluster automatically, replacing its former member. This
+# requires the Secret from `auth.join`. A new cluster forms only when all of its pods are running.
 autoJoin: true
-# Whether pods with empty volumes may make a cluster (`new`), or only join one (`existing`). By default, the first
-# `helm upgrade` after a member was ready changes `new` to `existing`. A change restarts no member.
+# Whether pods with empty volumes may create a cluster (`new`) or only join one (`existing`). By default, the first
+# `helm upgrade` after a member has become ready switches from `new` to `existing`. Changing this value restarts no
+# members.
 #
-# `helm template` and Argo CD do not ask Kubernetes. With them and `autoJoin: false`, set `existing` yourself as soon as the
-# members are ready.
+# `helm template` and Argo CD do not query Kubernetes. If you use them with `autoJoin: false`, set `existing` yourself
+# as soon as the members are ready.
 initialClusterState: ""
-# The number of one revision of the release that `helm upgrade` may make although a member is not ready. Helm names the
-# number when it refuses. "A member does not start" in README.md says when you need this.
+# The release revision that `helm upgrade` may create even though a member is not ready. Helm prints the number when it
+# refuses an upgrade. "A member does not start" in README.md explains when you need this.
 upgradeUnready: 0
-# Allows a start on the volumes of Bitnami's chart, and checks that the values fit them. bitnami/README.md has the steps.
+# Allows starting on volumes from Bitnami's chart, and checks that the values match them. See bitnami/README.md.
 fromBitnami: false
-# Keeps the cluster version of the etcd that has written the volumes, so that this etcd can come back pod by pod.
+# Keeps the cluster version of the etcd that wrote the volumes, so that you can roll back to it pod by pod.
 holdClusterVersion: false
 
 auth:
   join:
-    # The name of your own secret with the key `join-secret`. Only pods that have it can join by themselves. By default, the
-    # chart makes one that stays the same. For `helm template` and Argo CD, read "Who can join" in README.md.
+    # An existing Secret with the key `join-secret`. Only pods that have this secret can join automatically. By default,
+    # the chart generates one and keeps it across upgrades. For `helm template` and Argo CD, read "Who can join" in
+    # README.md.
     existingSecret: ""
   rbac:
-    # Creates the user root, and enables authentication before the first client is served.
+    # Creates the root user, and enables authentication before the first client is served.
     create: true
-    # The password of root. By default, a random one that stays the same. To change it later, first run
+    # The root password. By default, the chart generates one and keeps it across upgrades. To change it later, first run
     # `etcdctl user passwd root`.
     rootPassword: ""
-    # The name of your own secret with the password. Then `rootPassword` has no effect.
+    # An existing Secret that contains the password. If set, `rootPassword` is ignored.
     existingSecret: ""
-    # The key of the password in that secret.
+    # The key that holds the password in that Secret.
     existingSecretPasswordKey: etcd-root-password
   client:
-    # TLS for clients.
+    # Enables TLS for clients.
     secureTransport: false
-    # Refuses clients without a certificate of the authority in `ca.crt`. This value and the next two need
+    # Requires clients to present a certificate signed by the CA in `ca.crt`. This value and the next two require
     # `secureTransport`.
     enableAuthentication: false
-    # The name of your own secret with tls.crt, tls.key and ca.crt. By default, cert-manager makes the certificate.
+    # An existing Secret with tls.crt, tls.key and ca.crt. By default, cert-manager issues the certificate.
     existingSecret: ""
-    # The issuer of cert-manager that signs, as `{name: ..., kind: ClusterIssuer}`. By default, the chart makes an
-    # authority.
+    # The cert-manager issuer to use, as `{name: ..., kind: ClusterIssuer}`. By default, the chart creates its own CA.
     issuerRef: {}
   peer:
-    # TLS between the members. Only members with a certificate of the authority in `ca.crt` can connect. You cannot
-    # change this value later.
+    # Enables TLS between members. Only peers with a certificate signed by the CA in `ca.crt` can connect. This value
+    # cannot be changed after installation.
     secureTransport: false
-    # Each member makes its own certificate. This encrypts the connections, but does not check who connects.
+    # Each member generates a self-signed certificate. This encrypts the connections, but does not authenticate peers.
     useAutoTLS: false
-    # The same as for clients.
+    # Like `auth.client.existingSecret`, but for the peer certificate.
     existingSecret: ""
-    # The same as for clients.
+    # Like `auth.client.issuerRef`, but for the peer certificate.
     issuerRef: {}
 
-# The unit of the next value: time with `periodic`, revisions with `revision`.
+# Whether `autoCompactionRetention` is a time (`periodic`) or a number of revisions (`revision`).
 autoCompactionMode: periodic
-# How much history the store keeps. With "0", the store grows until a client compacts it.
+# How much history to keep. With "0", the database grows until a client compacts it.
 autoCompactionRetention: 8h
 
-# More variables for the server, as in a pod: `{name: ETCD_QUOTA_BACKEND_BYTES, value: "4294967296"}`. They replace
-# variables of the chart with the same name.
+# Additional environment variables for the server, in pod syntax: `{name: ETCD_QUOTA_BACKEND_BYTES, value:
+# "4294967296"}`. They override the chart's variables of the same name.
 extraEnvVars: []
-# More flags for the server. A setting cannot have a flag and a variable.
+# Additional flags for the server. A setting cannot be given both as a flag and as an environment variable.
 extraArgs: []
-# More volumes for the pods of the members, and where the server has them; as `volumes` and `volumeMounts` in a pod.
+# Additional volumes and mounts for the member pods, in the syntax of a pod's `volumes` and `volumeMounts`.
 extraVolumes: []
 extraVolumeMounts: []
-# Containers that run before the server, and together with it. The volume of the member has the name `data`.
+# Init containers and sidecars for the member pods. The data volume is named `data`.
 initContainers: []
 sidecars: []
 
 serviceAccount:
-  # Creates a service account for all pods of the chart.
+  # Creates a ServiceAccount for all pods of the chart.
   create: false
-  # By default, the name of the other objects with `create`, and otherwise the default account of the namespace.
+  # Defaults to the chart's full name if `create` is true, and otherwise to the namespace's default account.
   name: ""
-  # Annotations of the account that the chart creates.
+  # Annotations for the ServiceAccount that the chart creates.
   annotations: {}
-  # Gives the pods a token for the apiserver. etched needs none.
+  # Mounts a Kubernetes API token in the pods. etched does not need one.
   automountServiceAccountToken: false
 
 persistence:
-  # Without a volume, the data is lost when the pod is deleted, for example by `helm upgrade`. Only one member can run
-  # without a volume.
+  # Without a persistent volume, the data is lost whenever the pod is deleted, for example by `helm upgrade`. Only a
+  # single-member cluster can run without one.
   enabled: true
-  # By default, the default class of the Kubernetes cluster. Kubernetes refuses later changes of this value and the next
-  # one.
+  # Defaults to the cluster's default storage class. Kubernetes rejects later changes to this value and to `size`.
   storageClass: ""
-  # At least 2.2 times the quota of the store, which is 2 GiB by default, and 500 MB. Twice as much if most values are
-  # encrypted or compressed and have 1 to 7 KB.
+  # Use at least 2.2 times the quota (2 GiB by default), plus 500 MB. Double that if most values are encrypted or
+  # compressed and are 1 to 7 KB in size.
   size: 8Gi
 
 service:
-  # The type of the service for clients.
+  # The type of the client Service.
   type: ClusterIP
-  # The port for clients at the name of the service. At the names of the members, the port is always 2379.
+  # The port of the client Service. The DNS names of individual members always use port 2379.
   port: 2379
-  # Annotations of the service for clients.
+  # Annotations for the client Service.
   annotations: {}
 
 pdb:
-  # Creates a PodDisruptionBudget: Kubernetes then drains only a few nodes with members at the same time.
+  # Creates a PodDisruptionBudget, which limits how many members Kubernetes evicts at once when it drains nodes.
   create: true
-  # How many members may be missing: at most 1 of three, or 2 of five.
+  # How many members may be unavailable: at most 1 of 3, or 2 of 5.
   maxUnavailable: 1
 
 networkPolicy:
-  # Creates a NetworkPolicy: only members may connect to the port for members.
+  # Creates a NetworkPolicy that allows only members to connect to the peer port.
   enabled: true
-  # Who may connect to the port for clients, as a list for `from`. By default, everybody.
+  # The sources that may connect to the client port, as a NetworkPolicy `from` list. By default, all sources may.
   clients: []
 
 backup:
-  # Runs a pod that backs up the store without a pause. You can restore any moment, also single keys: docs/BACKUP.md says
-  # how.
+  # Runs a pod that backs up the cluster continuously. You can then restore any point in time, or individual keys; see
+  # docs/BACKUP.md.
   enabled: false
-  # The place of the backup: `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`. By default, a volume
-  # in this Kubernetes cluster.
+  # The backup location: `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`. Defaults to a volume in
+  # this Kubernetes cluster.
   place: ""
-  # The name of your secret with the credentials for the object store, as variables such as AWS_ACCESS_KEY_ID.
+  # An existing Secret with the object store's credentials, as environment variables such as AWS_ACCESS_KEY_ID.
   existingSecret: ""
-  # The service account of the pod, if the object store accepts it instead of credentials. By default, that of the members.
+  # The backup pod's ServiceAccount, for an object store that accepts it instead of credentials. Defaults to the
+  # members' account.
   serviceAccountName: ""
-  # Hours in which you can restore each moment.
+  # The number of hours for which every point in time can be restored.
   keepHourly: 48
-  # Days of which you can restore one moment.
+  # The number of days for which one restore point per day is kept.
   keepDaily: 30
-  # The volume, if there is no `place`. `helm uninstall` leaves it.
+  # The volume to use if `place` is empty. `helm uninstall` does not delete it.
   persistence:
     storageClass: ""
     size: 8Gi
   resources:
     requests: {cpu: 50m, memory: 100Mi}
-  # More flags for `etchedutl backup run`.
+  # Additional flags for `etchedutl backup run`.
   extraArgs: []
-  # More variables and volumes, as for the members. The Jobs of a restore get them too.
+  # Additional environment variables and volumes, as for the members. They also apply to the restore Jobs.
   extraEnvVars: []
   extraVolumes: []
   extraVolumeMounts: []
 
-# Replaces all data of the store. "Restore" in README.md has the steps.
+# A restore replaces all data in the cluster. Follow the steps under "Restore" in README.md.
 restore:
-  # A new name for each restore, of up to 16 lower-case letters, digits and dashes. It is part of the name of the data
-  # directory, so keep this value afterwards.
+  # A unique name for each restore, of up to 16 lowercase letters, digits and dashes. It becomes part of the data
+  # directory's name, so keep the value after the restore.
   name: ""
-  # `true` stops the members, and runs a Job that restores for each of them. `false` starts them again.
+  # `true` stops the members and runs a restore Job for each of them. `false` starts the members again.
   run: false
-  # The file of a snapshot, below /restore. Without it, the Jobs restore a backup.
+  # The path of a snapshot file under /restore. If it is empty, the Jobs restore from a backup.
   snapshot: ""
-  # The place of the backup: in an object store, or a folder below /restore. By default, the backup of this release.
+  # The backup location: an object store URL, or a directory under /restore. Defaults to this release's backup.
   place: ""
-  # What to restore of a backup: either a moment with a date and a zone, such as "2026-12-24T10:42:00Z", or a revision.
+  # The point to restore from a backup: either a time with a date and time zone, such as "2026-12-24T10:42:00Z", or a
+  # revision.
   at: ""
   revision: 0
-  # The volume that the Jobs have at /restore, as in a pod but without a name: `{persistentVolumeClaim: {claimName: ...}}`.
+  # The volume to mount at /restore in the Jobs, in pod syntax but without a name: `{persistentVolumeClaim: {claimName:
+  # ...}}`.
   volume: {}
-  # Containers that run first in each Job, for example to download a snapshot. `volume` has the name `source`.
+  # Init containers for each Job, for example to download a snapshot. They can mount `volume` under the name `source`.
   initContainers: []
-  # The secret with the credentials for `place`. By default, that of the backup.
+  # An existing Secret with the credentials for `place`. Defaults to `backup.existingSecret`.
   existingSecret: ""
-  # How much the revision rises. Clients that remember a revision then get an error, and not other data. With 0, the
-  # store keeps its revision and its history.
+  # The amount to add to the restored revision. Clients that remember an earlier revision then get an error instead of
+  # different data. With 0, the restore keeps the revision and the history.
   bumpRevision: 1000000000
-  # More flags for `etchedutl snapshot restore` or `etchedutl backup restore`.
+  # Additional flags for `etchedutl snapshot restore` or `etchedutl backup restore`.
   extraArgs: []
 
 metrics:
-  # Adds the annotations by which a Prometheus without the operator finds the pods.
+  # Adds the annotations that let Prometheus discover the pods without the Prometheus Operator.
   scrapeAnnotations: true
   serviceMonitor:
-    # Creates a ServiceMonitor for the operator of Prometheus, and a PodMonitor for the backup.
+    # Creates a ServiceMonitor for the Prometheus Operator, and a PodMonitor for the backup.
     enabled: false
-    # The time between two requests for metrics.
+    # The scrape interval.
     interval: 30s
-    # The labels by which your Prometheus chooses its monitors.
+    # The labels that your Prometheus uses to select monitors.
     labels: {}
   prometheusRule:
-    # Creates a PrometheusRule with the alerts of packaging/monitoring. They watch all stores, so one release is enough.
+    # Creates a PrometheusRule with the alerts from packaging/monitoring. They cover all clusters, so enable this in
+    # only one release.
     enabled: false
-    # The labels by which your Prometheus chooses its rules.
+    # The labels that your Prometheus uses to select rules.
     labels: {}
   dashboard:
-    # Creates a ConfigMap with the dashboard of packaging/monitoring. It shows all stores, so one release is enough.
+    # Creates a ConfigMap with the dashboard from packaging/monitoring. It covers all clusters, so enable this in only
+    # one release.
     enabled: false
-    # The labels by which your Grafana finds dashboards. This one is the default of Grafana's chart.
+    # The labels that your Grafana uses to discover dashboards. The default matches Grafana's chart.
     labels: {grafana_dashboard: "1"}
 
-# The probes ask the port for metrics.
+# All probes use the metrics port.
 #
-# How long a member may need to open its data. The wait for a quorum or for a repair does not count.
+# The startup probe limits how long a member may take to open its data. Waiting for a quorum or a repair does not count.
 startupProbe:
   periodSeconds: 5
   timeoutSeconds: 15
   failureThreshold: 180
-# When a member counts as broken, so that Kubernetes restarts it. This probe begins after the start.
+# Kubernetes restarts a member that fails this probe. The probe begins once the startup probe has succeeded.
 livenessProbe:
   periodSeconds: 5
   timeoutSeconds: 15
   failureThreshold: 8
-# When a member gets no more clients from the service.
+# The Service sends no new clients to a member that fails this probe.
 readinessProbe:
   periodSeconds: 5
   timeoutSeconds: 15
   failureThreshold: 3
 
-# The server runs as the user of the image. On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
+# The server runs as the image's nonroot user. On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -241,28 +247,29 @@ podSecurityContext:
   fsGroup: 65532
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
-# The server writes only to its volume, and needs no capability.
+# The server writes only to its volume, and needs no capabilities.
 containerSecurityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 
-# "Sizing" in docs/OPERATIONS.md says what a member needs.
+# See "Sizing" in docs/OPERATIONS.md for the resources that a member needs.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
 
-# How the members are spread. Each key is a label of nodes. With `DoNotSchedule`, a pod waits until it has a good place.
-# Nodes with a taint that the pods do not tolerate do not count. So with fewer nodes than members, members share a node.
+# How members are spread across nodes. Each key is a node label. With `DoNotSchedule`, a pod stays pending until it can
+# be placed evenly. Nodes with taints that the pods do not tolerate are ignored. If there are fewer nodes than members,
+# some members share a node.
 topologySpread:
   kubernetes.io/hostname: DoNotSchedule
   topology.kubernetes.io/zone: ScheduleAnyway
 
-# These values have the same meaning as in a pod.
+# These values have the same meaning as in a pod spec.
 affinity: {}
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 
-# More annotations and labels for the pods.
+# Additional annotations and labels for the pods.
 podAnnotations: {}
 podLabels: {}
