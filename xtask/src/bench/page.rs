@@ -23,7 +23,7 @@ const HEADLINE_RATES: [&str; 3] = ["100", "500", "2,000"];
 const HEADLINE_FIGURES: [(&str, &str); 4] = [
     ("CPU per write, us", "CPU per write"),
     ("p99, ms", "p99"),
-    ("writes answered a second", "throughput"),
+    ("completed writes per second", "throughput"),
     ("peak memory, MiB", "peak memory"),
 ];
 
@@ -54,9 +54,9 @@ struct Grid {
     rows: &'static [(&'static str, &'static str)],
 }
 
-const MILLION: &str = "a million keys";
-const FILE: &str = "the file in MB, after overwrites";
-const QUOTA: &str = "a quota of 268 MB";
+const MILLION: &str = "one million keys";
+const FILE: &str = "file size after overwrites, MB";
+const QUOTA: &str = "268 MB quota";
 const MOVING: &str = "2 GB";
 
 /// Tables with a line for each figure.
@@ -64,50 +64,65 @@ const LISTS: [(&str, &[Line]); 5] = [
     (
         "keys",
         &[
-            line("an empty server", "start until it serves, ms", "start", "ready after"),
-            line("an empty server", "memory, MiB", "start", "resident memory"),
+            line("empty database", "startup time, ms", "start", "ready after"),
+            line("empty database", "memory, MiB", "start", "resident memory"),
             line(MILLION, "memory, MiB", "keys", "memory when loaded"),
-            line(MILLION, "on disk, MiB", "keys", "on disk"),
-            line(MILLION, "start after SIGTERM, s", "keys", "SIGTERM, start to ready"),
-            line(MILLION, "memory after that start, MiB", "keys", "memory after SIGTERM and start"),
-            line(MILLION, "start after `kill -9`, s", "keys", "kill -9, start to ready"),
-            line(MILLION, "memory after that start, MiB", "keys", "memory after kill and start"),
+            line(MILLION, "disk usage, MiB", "keys", "on disk"),
+            line(MILLION, "restart after SIGTERM, s", "keys", "SIGTERM, start to ready"),
+            line(
+                MILLION,
+                "memory after that restart, MiB",
+                "keys",
+                "memory after SIGTERM and start",
+            ),
+            line(MILLION, "restart after `kill -9`, s", "keys", "kill -9, start to ready"),
+            line(MILLION, "memory after that restart, MiB", "keys", "memory after kill and start"),
         ],
     ),
     (
         "rest",
         &[
-            line("no requests", "CPU, ms a second", "rest", "CPU when idle"),
-            line("ten Puts a second", "CPU, ms a second", "rest", "CPU at 10/s"),
-            line("ten Puts a second", "written, KB a second", "rest", "written at 10/s"),
+            line("no requests", "CPU, ms per second", "rest", "CPU when idle"),
+            line("10 Puts per second", "CPU, ms per second", "rest", "CPU at 10/s"),
+            line("10 Puts per second", "disk writes, KB per second", "rest", "written at 10/s"),
         ],
     ),
     (
         "upkeep",
         &[
-            line(FILE, "values of 100 bytes", "file-100", "file"),
-            line(FILE, "4 KB", "file-4k", "file"),
-            line(FILE, "1 MB", "file-1m", "file"),
-            line(QUOTA, "the file, MB", "quota", "file"),
-            line(QUOTA, "all is deleted: until a write works, s", "quota", "a write works"),
-            line(QUOTA, "until the file is small, s", "quota", "the file is small"),
-            line("Puts of 256 KB, 200 clients", "per second", "put-large", "throughput"),
+            line(FILE, "100-byte values", "file-100", "file"),
+            line(FILE, "4 KB values", "file-4k", "file"),
+            line(FILE, "1 MB values", "file-1m", "file"),
+            line(QUOTA, "file size, MB", "quota", "file"),
+            line(
+                QUOTA,
+                "time until writes succeed after deleting all keys, s",
+                "quota",
+                "a write works",
+            ),
+            line(QUOTA, "time until the file shrinks, s", "quota", "the file is small"),
+            line("Puts of 256 KB, 200 clients", "requests per second", "put-large", "throughput"),
         ],
     ),
     (
         "failures",
         &[
-            line("a new member", "until it has a million keys, s", "new-member", "new member"),
-            line("a member returns", "until it has all keys, s", "catch-up", "start to all keys"),
+            line(
+                "a new member joins",
+                "time to receive one million keys, s",
+                "new-member",
+                "new member",
+            ),
+            line("a member rejoins", "time to catch up, s", "catch-up", "start to all keys"),
             line(
                 "the leader's disk hangs",
-                "longest time without a write, s",
+                "longest pause in writes, s",
                 "hang",
                 "longest without a write",
             ),
             line(
                 "the leader's disk hangs",
-                "until another member leads, s",
+                "time until a new leader takes over, s",
                 "hang",
                 "until another leads",
             ),
@@ -117,10 +132,15 @@ const LISTS: [(&str, &[Line]); 5] = [
         "moving",
         &[
             line(MOVING, "`migrate --check`, s", "moving", "look"),
-            line(MOVING, "first start on etcd's directory, s", "moving", "start to ready"),
+            line(MOVING, "first start on etcd's data directory, s", "moving", "start to ready"),
             line(MOVING, "`snapshot save`, s", "moving", "save"),
             line(MOVING, "`snapshot restore`, s", "moving", "restore"),
-            line(MOVING, "memory of the restore, MiB", "moving", "peak memory of the restore"),
+            line(
+                MOVING,
+                "peak memory during the restore, MiB",
+                "moving",
+                "peak memory of the restore",
+            ),
             line(MOVING, "`migrate --to etcd`, s", "moving", "way back"),
         ],
     ),
@@ -153,11 +173,11 @@ const GRIDS: [Grid; 7] = [
         name: "floods",
         columns: &[
             ("p99 of the quiet client, ms", "quiet p99"),
-            ("requests of the flood per second", "rate of the flood"),
+            ("flood requests per second", "rate of the flood"),
             ("failed requests", "lost"),
         ],
         rows: &[
-            ("2,000 small Puts under way", "flood-small"),
+            ("2,000 small Puts in flight", "flood-small"),
             ("200 Puts of 256 KB", "flood-large"),
             ("20 lists of 40 MB", "flood-lists"),
             ("200 transactions that compare 40 MB", "flood-compares"),
@@ -166,13 +186,13 @@ const GRIDS: [Grid; 7] = [
     Grid {
         name: "each",
         columns: &[
-            ("memory of each, bytes", "memory of each"),
-            ("server CPU for each, us", "CPU of each"),
-            ("that CPU / the same with a tenth as many", "growth of CPU"),
+            ("memory per item, bytes", "memory of each"),
+            ("server CPU per item, us", "CPU of each"),
+            ("CPU per item, relative to one tenth the size", "growth of CPU"),
             ("lost", "lost"),
         ],
         rows: &[
-            ("100,000 watchers, and as many Puts to their keys", "each-watcher"),
+            ("100,000 watchers, with one Put per watched key", "each-watcher"),
             ("100,000 leases, kept alive for 16 s", "each-lease"),
             ("10,000 connections, with two Gets each", "each-connection"),
         ],
@@ -186,8 +206,8 @@ const GRIDS: [Grid; 7] = [
             ("Get, 100 clients", "get"),
             ("transaction, 100 clients", "txn"),
             ("lease renewal, 100 clients", "keepalive"),
-            ("events of one key, 1,000 watchers", "watch-one"),
-            ("events of 10,000 keys, a watcher each", "watch-many"),
+            ("events on one key, 1,000 watchers", "watch-one"),
+            ("events on 10,000 keys, one watcher each", "watch-many"),
         ],
     },
     Grid {
@@ -195,16 +215,16 @@ const GRIDS: [Grid; 7] = [
         columns: &[
             ("median, ms", "p50"),
             ("server CPU, us", "server CPU per op"),
-            ("growth of memory, MiB", "memory growth"),
+            ("memory growth, MiB", "memory growth"),
         ],
-        rows: &[("all keys in one Range", "all"), ("only the count", "count-only")],
+        rows: &[("all keys in one Range", "all"), ("count only", "count-only")],
     },
     Grid {
         name: "background",
         columns: &[
-            ("p99 of Puts before, ms", "p99 before"),
-            ("p99 of Puts during it, ms", "p99 during"),
-            ("the work takes, s", "until done"),
+            ("Put p99 before, ms", "p99 before"),
+            ("Put p99 during, ms", "p99 during"),
+            ("duration, s", "until done"),
         ],
         rows: &[
             ("leases expire in the same second", "expire"),
@@ -243,9 +263,9 @@ pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String
     });
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     Ok(format!(
-        "The tables have {} and {} on {cores} processor cores. Both figures of a cell come from the same run.\n\
-         A run sends {} requests for each small load, compacts {} revisions, and lets {} leases expire\n\
-         in the same second.",
+        "The tables compare {} with {} on {cores} CPU cores. Both values in a cell come from the same run.\n\
+         A run sends {} requests for each small-request workload, compacts {} revisions, and lets {} leases\n\
+         expire in the same second.",
         etched?,
         etcd?,
         grouped(scale.requests),
@@ -284,7 +304,7 @@ fn headline(table: &Table) -> String {
         let of_rate = |(_, figure): &(&str, &str)| {
             cell(numbers(table, HEADLINE, &format!("{figure} at {rate}/s")))
         };
-        std::iter::once(format!("{rate} writes a second"))
+        std::iter::once(format!("{rate} writes per second"))
             .chain(HEADLINE_FIGURES.iter().map(of_rate))
             .collect()
     });
@@ -304,7 +324,7 @@ fn list(table: &Table, lines: &[Line]) -> String {
         let numbers = numbers(table, line.scenario, line.figure).map(readable);
         [&[load.to_owned(), line.title.to_owned()], &numbers[..]].concat()
     });
-    markdown(&["load", "figure", ours, theirs, "ratio"], rows)
+    markdown(&["workload", "metric", ours, theirs, "ratio"], rows)
 }
 
 fn grid(table: &Table, grid: &Grid) -> String {
@@ -313,7 +333,7 @@ fn grid(table: &Table, grid: &Grid) -> String {
         grid.columns.iter().any(|(_, figure)| !numbers(table, scenario, figure)[1].is_nan())
     });
     let mut head =
-        vec![if compares { format!("{ours} / {theirs} = ratio") } else { "load".to_owned() }];
+        vec![if compares { format!("{ours} / {theirs} = ratio") } else { "workload".to_owned() }];
     head.extend(grid.columns.iter().map(|(title, _)| (*title).to_owned()));
     let rows = grid.rows.iter().map(|(load, scenario)| {
         let cells = grid.columns.iter().map(|(_, figure)| cell(numbers(table, scenario, figure)));
@@ -388,7 +408,7 @@ mod tests {
         let table = measured("keys", "memory when loaded", [30.0, 60.0]);
         let filled = fill(&page(), &table).unwrap();
         assert!(
-            filled.contains("| a million keys | memory, MiB | 30.0 | 60.0 | 0.50 |"),
+            filled.contains("| one million keys | memory, MiB | 30.0 | 60.0 | 0.50 |"),
             "{filled}"
         );
         assert!(filled.contains("\nwords\n"), "{filled}");
@@ -405,6 +425,6 @@ mod tests {
         let (page, filled) = (page(), fill(&page(), &table).unwrap());
         let new: Vec<_> =
             filled.lines().filter(|line| !page.lines().any(|old| old == *line)).collect();
-        assert_eq!(new, ["| 2,000 writes a second | 300 / 1,000 = 0.30 |  |  |  |", "words"]);
+        assert_eq!(new, ["| 2,000 writes per second | 300 / 1,000 = 0.30 |  |  |  |", "words"]);
     }
 }
