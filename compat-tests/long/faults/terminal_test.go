@@ -59,8 +59,8 @@ func (r statusReport) isQuiet() bool {
 var standIns = map[string]string{
 	"ssh":        `export MACHINE="${1#*@}"; shift; eval "$*"`,
 	"sudo":       `exec "$@"`,
-	"systemctl":  `echo "$MACHINE $*" >> requests`,
-	"journalctl": `[ "$1 $2 $3" = "-u etched -n" ] && tail -n "$4" "$MACHINE.log"`,
+	"systemctl":  `if [ "$2" = is-enabled ]; then [ "$3" = etched ]; else echo "$MACHINE $*" >> requests; fi`,
+	"journalctl": `[ "$1 $2" = "-u etched" ] && shift $(($# - 2)) && [ "$1" = -n ] && tail -n "$2" "$MACHINE.log"`,
 	// These only show a load, and would show that of all clusters.
 	"iostat": "true", "vmstat": "true", "ss": "true",
 }

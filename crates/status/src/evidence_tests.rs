@@ -113,10 +113,13 @@ fn etcd_has_a_day_for_its_first_compaction_and_a_working_cluster_is_not_told_to_
 fn a_unit_is_started_only_on_a_machine_that_has_no_other_member() {
     let gone = "etched_peer_stream_failed{cause=\"refused\",peer=\"3\"} 1";
     for (host, wanted) in [
-        ("m3", "ssh m3 systemctl start etched"),
-        ("m2", "ssh m2 journalctl -u etched -n 50"),
-        ("127.0.0.1", "journalctl -u etched -n 50"),
-        ("-oX=$(y)", "ssh MEMBER_HOST journalctl -u etched -n 50"),
+        (
+            "m3",
+            "ssh m3 'for unit in etched etcd; do systemctl -q is-enabled $unit && exec systemctl start $unit; done'",
+        ),
+        ("m2", "ssh m2 journalctl -u etched -u etcd -n 50"),
+        ("127.0.0.1", "journalctl -u etched -u etcd -n 50"),
+        ("-oX=$(y)", "ssh MEMBER_HOST journalctl -u etched -u etcd -n 50"),
     ] {
         let mut list = list("m", &[1, 2, 3]);
         let url = format!("http://{host}:1");
@@ -126,6 +129,82 @@ fn a_unit_is_started_only_on_a_machine_that_has_no_other_member() {
         let report = diagnose(&Cluster::new(Some(&list), probes));
         assert_eq!(found(&report), "member-down m3");
         assert_eq!(report.findings[0].command, wanted);
+    }
+}
+
+#[test]
+fn a_silent_member_is_started_with_its_own_unit_whatever_the_others_run() {
+    const MACHINE: &str = r#"
+        echo '#!/bin/sh
+            if [ "$2" = is-enabled ]; then [ "$3" = "$ENABLED" ]; else echo "$*"; fi' > systemctl
+        chmod +x systemctl
+        PATH=$PWD
+        ssh() { shift; /bin/sh -c "$*"; }
+        eval "$0""#;
+    let gone = "etched_peer_stream_failed{cause=\"refused\",peer=\"3\"} 1";
+    let report = report("m", [serving(1, gone), serving(2, gone), refused(3)]);
+    let directory = tempfile::tempdir().unwrap();
+    for (enabled, wanted) in [("etched", "start etched\n"), ("etcd", "start etcd\n"), ("", "")] {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", MACHINE, &report.findings[0].command]).env("ENABLED", enabled);
+        let output = shell.current_dir(&directory).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout), wanted);
+        assert_eq!(output.status.success(), !wanted.is_empty());
+    }
+}
+
+#[test]
+fn no_unit_is_started_at_the_peer_url_of_a_member_that_never_joined() {
+    let mut list = list("m", &[1, 2, 4]);
+    list.members[2].client_ur_ls.clear();
+    let report = diagnose(&Cluster::new(Some(&list), vec![serving(1, ""), serving(2, "")]));
+    assert_eq!(found(&report), "member-not-started m4");
+    assert!(report.findings[0].evidence.contains("http://m4:2"));
+    assert_eq!(report.findings[0].command, "ssh m4 journalctl -u etched -u etcd -n 50");
+}
+
+#[test]
+fn a_member_with_a_smaller_quota_than_the_others_is_not_told_to_compact() {
+    let used =
+        |quota| format!("etcd_server_quota_backend_bytes {quota}\netched_quota_used_bytes 99");
+    for (quota, compacts) in [(1000, false), (101, true), (100, true)] {
+        let probes = [serving(1, &used(quota)), serving(2, &used(quota)), serving(3, &used(100))];
+        let report = report("m", probes);
+        assert_eq!(found(&report), "quota-near m3");
+        assert_eq!(report.findings[0].command.contains("compact"), compacts, "{quota}");
+    }
+}
+
+#[test]
+fn hashes_are_compared_at_a_revision_that_all_members_have() {
+    let probes = [(1, 1000), (2, 998), (3, 999)].map(|(id, revision)| {
+        let mut probe = serving(id, "");
+        let status = probe.status.as_mut().unwrap();
+        status.header.as_mut().unwrap().revision = revision;
+        status.errors = vec!["memberID:3 alarm:CORRUPT".to_owned()];
+        probe
+    });
+    let report = report("m", probes);
+    assert!(report.findings[0].command.ends_with("etcdctl endpoint hashkv --rev 998)"));
+}
+
+#[test]
+fn a_member_that_is_behind_is_not_said_to_have_a_disk_fault() {
+    let report =
+        with_third(serving(3, "etched_member_state{reason=\"behind\",state=\"impaired\"} 1"));
+    assert_eq!(found(&report), "member-stalled m3");
+    assert!(report.findings[0].advice.starts_with("The cause cannot be seen"));
+    assert_eq!(report.findings[0].command, "ssh m3 journalctl -u etched -n 50");
+}
+
+#[test]
+fn a_broken_link_names_a_peer_url_that_the_cluster_does_not_know() {
+    let failed = "etched_peer_stream_failed{cause=\"timeout\",peer=\"3\"} 1";
+    let moved = "etched_setting_warning{setting=\"initial-advertise-peer-urls\"} 1";
+    for metrics in [moved, ""] {
+        let report = report("m", [serving(1, failed), serving(2, failed), serving(3, metrics)]);
+        assert_eq!(found(&report), "link-broken m3, link-broken m3");
+        assert_eq!(report.findings[0].advice.contains("update the stored URL"), metrics == moved);
     }
 }
 

@@ -48,32 +48,32 @@ impl Facts<'_> {
         self.cluster.shell.script(&endpoints(probes), script)
     }
 
-    /// Returns the usual name of a member's systemd unit. For an unresponsive member, it is known only if all other
-    /// members use the same name.
-    fn unit(&self, member: Option<&Member>) -> Option<&'static str> {
-        let name = |it: &Member| Some(if it.scrape()?.is_etched() { "etched" } else { "etcd" });
-        let mut names = self.cluster.members.iter().filter_map(name);
-        member.and_then(name).or_else(|| names.next().filter(|first| names.all(|it| it == *first)))
-    }
-
-    /// Without a member, the command shows the log of the first endpoint.
+    /// Without a member, the command shows the log of the first endpoint. Only a member's own metrics show which server
+    /// it runs, because a cluster can be mixed.
     pub(super) fn log_command(&self, member: Option<&Member>) -> String {
-        let command =
-            format!("journalctl -u {} -n 50", self.unit(member).unwrap_or("etched -u etcd"));
+        let units = match member.and_then(Member::scrape) {
+            Some(scrape) if scrape.is_etched() => "-u etched",
+            Some(_) => "-u etcd",
+            None => "-u etched -u etcd",
+        };
+        let command = format!("journalctl {units} -n 50");
         match member {
             Some(member) => on_machine(member, &command),
             None => Machine::at(self.cluster.probes.first().map(|it| &*it.url)).run(&command),
         }
     }
 
-    /// Starts or restarts a member. None if that could act on another server, or start the wrong program on its data.
+    /// Starts or restarts an unresponsive member, or returns `None` if that could act on another server. The command
+    /// uses the unit that is enabled on the machine, because the other one would start without the member's data.
     pub(super) fn systemctl(&self, member: &Member, verb: &str) -> Option<String> {
         let machine = Machine::of(member);
         let is_shared =
             self.cluster.members.iter().filter(|it| Machine::of(it) == machine).count() > 1;
         let is_own = matches!(machine, Machine::Remote(_)) && !is_shared && !member.is_displaced;
-        let unit = self.unit(Some(member)).filter(|_| is_own)?;
-        Some(machine.run(&format!("systemctl {verb} {unit}")))
+        let script = format!(
+            "'for unit in etched etcd; do systemctl -q is-enabled $unit && exec systemctl {verb} $unit; done'"
+        );
+        is_own.then(|| machine.run(&script))
     }
 }
 

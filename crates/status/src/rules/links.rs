@@ -101,11 +101,20 @@ fn network_advice(facts: &Facts<'_>, member: &Member, peer: Option<&str>) -> Str
     let urls = printable(&member.listed.peer_ur_ls.join(", "));
     let place = if urls.is_empty() { "its peer URL" } else { &urls };
     let faults = facts.cluster.faults_towards(member.id());
-    let mut warnings = member.probe.positive("etched_setting_warning");
-    if !faults.is_empty() && warnings.any(|it| it.label("setting") == "listen-peer-urls") {
+    let is_explained_by = |setting| {
+        let mut warnings = member.probe.positive("etched_setting_warning");
+        !faults.is_empty() && warnings.any(|it| it.label("setting") == setting)
+    };
+    if is_explained_by("listen-peer-urls") {
         return format!(
             "It listens for peers only on loopback. Unless a proxy should forward {place} there, add that address to its \
              --listen-peer-urls (ETCD_LISTEN_PEER_URLS), and restart it."
+        );
+    }
+    if is_explained_by("initial-advertise-peer-urls") {
+        return format!(
+            "The other members dial {place}, but its --initial-advertise-peer-urls differ. If its address or scheme has \
+             changed, update the stored URL with the command at the start of its log. Otherwise check the firewalls."
         );
     }
     let others = peer.unwrap_or("the other members");

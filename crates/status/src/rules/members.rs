@@ -66,26 +66,34 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
             "is listed, but has never joined the cluster",
             "Start it on its machine; a member that was added needs --initial-cluster-state existing. If it runs already, read \
              its log, and compare its --initial-cluster and --initial-cluster-token with those of the others.",
-            "start",
+            // The peer URL may be mistyped, and lead to a machine of another cluster.
+            None,
         ),
         State::Hangs => (
             "member-hangs",
             "does not answer",
-            "Check its machine, its CPU limit, its disk and the network. Unless its log shows that it is starting, restart it there.",
-            "restart",
+            "Check its machine, its CPU limit, its disk, the network and its peer certificate. Unless its log shows that it is \
+             starting, restart it there.",
+            Some("restart"),
         ),
         _ if !is_refused => (
             "member-down",
             "cannot be reached from here, or by the other members",
             "Check its machine, its addresses and the network, and start it if it does not run.",
-            "start",
+            Some("start"),
         ),
         _ => (
             "member-down",
             "is down",
             "Start it on its machine. If it runs already or exits again, read its log.",
-            "start",
+            Some("start"),
         ),
+    };
+    let address = match state {
+        State::NotStarted => {
+            format!("Its peer URL is {}.", printable(&member.listed.peer_ur_ls.join(", ")))
+        }
+        _ => member.probe.silence(),
     };
     let removal = match facts.commits() {
         Some(true) => {
@@ -96,21 +104,14 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
         }
         _ => String::new(),
     };
-    // An unresponsive member does not reveal which server it runs. etcd would start empty if its data were moved away.
-    let has_etcd =
-        facts.cluster.members.iter().filter_map(Member::scrape).any(|it| !it.is_etched());
-    let moved = if has_etcd {
-        " During a move to etched, use the unit that it ran last: etcd or etched."
-    } else {
-        ""
-    };
     let links = facts.links(member).into_iter().map(|(_, text)| text);
-    Finding::for_member(id, Critical, member, predicate)
-        .evidence(sentences([member.probe.silence()].into_iter().chain(links)))
-        .advise(
-            format!("{advice}{moved}{removal}"),
-            facts.systemctl(member, verb).unwrap_or_else(|| facts.log_command(Some(member))),
-        )
+    let finding = Finding::for_member(id, Critical, member, predicate)
+        .evidence(sentences([address].into_iter().chain(links)));
+    let command = verb.and_then(|verb| facts.systemctl(member, verb));
+    finding.advise(
+        format!("{advice}{removal}"),
+        command.unwrap_or_else(|| facts.log_command(Some(member))),
+    )
 }
 
 fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
@@ -155,8 +156,9 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
         [reads].into_iter().chain(reason).chain(links.into_iter().map(|(_, text)| text)),
     ))
     .advise(
-        "Check the disk on its machine, and whether its messages reach the leader.",
-        on_machine(member, DISK_LOAD),
+        "The cause cannot be seen from here. Read its log, check its disk, and check that large packets also pass between it \
+         and the leader (MTU).",
+        facts.log_command(Some(member)),
     )
 }
 

@@ -31,27 +31,40 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
             }
             _ => Finding::new("alarm-corrupt", Critical, format!("{head}: the cluster refuses writes, and reads can return wrong data."))
                 .evidence("The status of the members lists this alarm.")
-                .advise("Compare the members, remove the one that differs, and disarm the alarm. Then add that member again, without its data.", facts.at_all_members(witness, "etcdctl endpoint hashkv")),
+                .advise("Compare the members, remove the one that differs, and disarm the alarm. Then add that member again, without its data.", compare_command(facts, witness)),
         };
         Some(member.into_iter().fold(finding, Finding::at))
     };
     facts.cluster.alarms().into_iter().filter_map(finding).collect()
 }
 
+/// Hashes are comparable only at one revision, so the command uses the highest one that all members have.
+fn compare_command(facts: &Facts<'_>, witness: &Member) -> String {
+    let headers = facts.cluster.members.iter().filter_map(|it| it.status()?.header.as_ref());
+    let revision = headers.map(|header| header.revision).min();
+    let revision = revision.map_or("REVISION".to_owned(), |it| it.to_string());
+    facts.at_all_members(witness, &format!("etcdctl endpoint hashkv --rev {revision}"))
+}
+
 /// `witness` is the member that raised the alarm, or another member if that one returned no status.
 fn no_space(facts: &Facts<'_>, finding: Finding, member: &Member, witness: &Member) -> Finding {
     const BELOW: &str = "The store is well below this quota. Check the free space and the quota on that member's machine.";
+    const DISARM: &str = "The store is well below this quota, but etcd keeps the alarm until it is disarmed. Check the free \
+                          space and the quota on that member's machine, and then disarm it.";
     let probe = &witness.probe;
     // etched clears the alarm automatically. etcdctl disarms all alarms at once, including CORRUPT.
     let disarms =
         !probe.is_etched() && facts.cluster.alarms().iter().all(|(_, name)| name == "NOSPACE");
     let is_below_quota = probe.quota_bytes().is_some() && share(probe) < QUOTA_SHARE_MAX;
     let (advice, command) = match is_below_quota {
-        true if disarms => (BELOW, facts.at_cluster(Some(witness), "etcdctl alarm disarm")),
+        true if disarms => (DISARM, facts.at_cluster(Some(witness), "etcdctl alarm disarm")),
         true => (BELOW, on_machine(member, "df -h")),
         false => shrink(facts, witness, if disarms { "; etcdctl alarm disarm" } else { "" }),
     };
-    let rest = if disarms { "" } else { " If the alarm stays although there is space, disarm it." };
+    let rest = match command.contains("alarm disarm") {
+        true => "",
+        false => " If the alarm stays although there is space, disarm it.",
+    };
     finding
         .evidence(format!("{} This is reported by {}.", usage(probe), probe.url))
         .advise(format!("{advice}{rest}"), command)
@@ -145,7 +158,16 @@ fn shrink(facts: &Facts<'_>, member: &Member, ending: &str) -> (&'static str, St
         "The history is compacted. Delete keys and compact again, or raise --quota-backend-bytes.";
     const DEFRAGMENT: &str = "Defragment all members; each one pauses meanwhile. If that is not enough, delete keys and \
                               compact first, or raise --quota-backend-bytes.";
+    const RAISE: &str = "Another member has a larger quota, which leaves enough room. Give all members the same \
+                         --quota-backend-bytes, and restart this one.";
     let probe = &member.probe;
+    let has_room = |other: &Member| {
+        other.probe.quota_bytes().zip(probe.quota_bytes()).is_some_and(|(quota, own)| quota > own)
+            && share(&other.probe) < QUOTA_SHARE_MAX
+    };
+    if facts.cluster.responding().any(has_room) {
+        return (RAISE, facts.at_all_members(member, "etcdctl endpoint status -w table"));
+    }
     let in_use = member.status().map(|status| status.db_size_in_use as f64);
     // etcd also counts the free pages of its database file. If less than half of the quota is in use, the history can
     // be kept.
