@@ -5,7 +5,7 @@
 use std::fs::{File, TryLockError};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use etched_bolt::{Builder, Database, Layout};
@@ -54,31 +54,68 @@ fn lock(
 
 /// Replaces the database file with a copy that has no free pages, preserving the owner and mode.
 pub(crate) fn defragment(path: &Path, timeout: Option<Duration>) -> Result<(), Error> {
-    let path = path.canonicalize()?;
-    let old = lock(File::options().read(true).write(true).open(&path)?, File::try_lock, timeout)?;
-    let metadata = old.metadata()?;
-    // The previous holder of the lock may have replaced the file, by a conversion or a defragmentation.
-    if path.metadata()?.ino() != metadata.ino() {
-        return Err(Error::InUse);
+    LockedDatabase::open(path, timeout)?.replace_with_copy()
+}
+
+struct LockedDatabase {
+    path: PathBuf,
+    file: File,
+    /// False on a file system that cannot tell. NFS and SMB also deny a file lease for reasons of their own.
+    was_only_handle: bool,
+}
+
+impl LockedDatabase {
+    fn open(path: &Path, timeout: Option<Duration>) -> Result<Self, Error> {
+        let path = path.canonicalize()?;
+        let file = File::options().read(true).write(true).open(&path)?;
+        let file = lock(file, File::try_lock, timeout)?;
+        // The previous holder of the lock may have replaced the file, by a conversion or a defragmentation.
+        if path.metadata()?.ino() != file.metadata()?.ino() {
+            return Err(Error::InUse);
+        }
+        Ok(Self { was_only_handle: is_only_handle(&file), path, file })
     }
-    let database = Database::open(old)?;
-    database.check()?;
-    let unfinished = path.with_file_name(UNFINISHED);
-    // An attempt that was killed leaves this file.
-    let _ = std::fs::remove_file(&unfinished);
-    if let Err(error) = write_copy(&database, &unfinished, &metadata) {
+
+    fn replace_with_copy(self) -> Result<(), Error> {
+        let unfinished = self.path.with_file_name(UNFINISHED);
+        // An attempt that was killed leaves this file.
         let _ = std::fs::remove_file(&unfinished);
-        return Err(error);
+        if let Err(error) = self.prepare_copy(&unfinished) {
+            let _ = std::fs::remove_file(&unfinished);
+            return Err(error);
+        }
+        // As in etcdutl, both files are closed first: an SMB share cannot replace an open file.
+        drop(self.file);
+        std::fs::rename(&unfinished, &self.path)?;
+        let directory = self.path.parent().expect("the canonical path of a file has a parent");
+        Ok(File::open(directory)?.sync_all()?)
     }
-    // As in etcdutl, both files are closed first: an SMB share cannot replace an open file.
-    drop(database);
-    std::fs::rename(&unfinished, &path)?;
-    let directory = path.parent().expect("the canonical path of a file has a parent");
-    Ok(File::open(directory)?.sync_all()?)
+
+    fn prepare_copy(&self, unfinished: &Path) -> Result<(), Error> {
+        let database = Database::open(&self.file)?;
+        database.check()?;
+        write_copy(&database, unfinished, &self.file.metadata()?)?;
+        // An etcd that was started meanwhile has opened this file and waits for its lock. After a rename, it would write
+        // to the deleted file, even if the lock were held during the rename.
+        if self.was_only_handle && !is_only_handle(&self.file) {
+            return Err(Error::InUse);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn is_only_handle(file: &File) -> bool {
+    etched_system::is_only_handle(file).unwrap_or(false)
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn is_only_handle(_: &File) -> bool {
+    false
 }
 
 fn write_copy(
-    database: &Database<File>,
+    database: &Database<&File>,
     path: &Path,
     old: &std::fs::Metadata,
 ) -> Result<(), Error> {
@@ -101,7 +138,7 @@ fn write_copy(
 }
 
 fn copy_buckets<W: Write>(
-    database: &Database<File>,
+    database: &Database<&File>,
     mut builder: Builder<W>,
 ) -> Result<Layout, Error> {
     let mut buckets = database.root().entries()?;
@@ -116,4 +153,36 @@ fn copy_buckets<W: Write>(
         }
     }
     Ok(builder.finish()?.0)
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use super::*;
+
+    fn one_bucket<W: Write>(mut builder: Builder<W>) -> Layout {
+        builder.bucket(b"key").unwrap();
+        builder.finish().unwrap().0
+    }
+
+    #[test]
+    fn a_database_that_another_process_has_opened_meanwhile_is_not_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("db");
+        let mut bytes = Vec::new();
+        one_bucket(Builder::write(one_bucket(Builder::measure()), &mut bytes).unwrap());
+        std::fs::write(&path, bytes).unwrap();
+        let inode = || path.metadata().unwrap().ino();
+        let before = inode();
+
+        let locked = LockedDatabase::open(&path, None).unwrap();
+        let waiting = File::open(&path).unwrap();
+        assert!(matches!(locked.replace_with_copy(), Err(Error::InUse)));
+        assert_eq!(inode(), before);
+        assert!(!path.with_file_name(UNFINISHED).exists());
+
+        drop(waiting);
+        defragment(&path, None).unwrap();
+        assert_ne!(inode(), before);
+    }
 }

@@ -309,6 +309,7 @@ const RULES: [CrateRule; 41] = [
             "etched-cli",
             "etched-config",
             "etched-server",
+            "etched-system",
         ],
         must_not_reach: &[],
     },
