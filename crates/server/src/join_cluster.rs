@@ -41,7 +41,8 @@ pub(crate) fn warn_if_separate_cluster(member: &MemberState) {
         let listed = member.config.initial_cluster.len();
         tracing::warn!(
             "what-to-do" = "choose the machine whose data are to stay. For each other one in turn: stop it, run etcdctl member \
-                add at the first, move its data directory away, and start it with the settings that this command prints",
+                add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL at the first, move its data directory away, and start it \
+                with the settings that this command prints",
             "--initial-cluster names {listed} members, but is ignored: this data directory is a cluster of its own"
         );
     }

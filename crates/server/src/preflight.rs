@@ -71,7 +71,7 @@ fn member_lockouts<'a>(config: &Config, members: impl Iterator<Item = &'a Member
         .map(|url| {
             format!(
                 "TLS for members: the host of {url:?} is not a valid DNS name. etcd accepts that; \
-                 change the URL with etcdctl member update before the move"
+                 change the URL with etcdctl member update ID --peer-urls PEER_URL --endpoints=MEMBER_URL before the move"
             )
         })
         .collect();

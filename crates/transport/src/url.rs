@@ -105,7 +105,8 @@ impl PeerUrl {
                 Err(error) => tracing::warn!(
                     "remote-peer-id" = %format!("{id:x}"),
                     %error,
-                    "ignored an invalid peer URL; correct it with etcdctl member update"
+                    "ignored an invalid peer URL; correct it with etcdctl member update {id:x} --peer-urls PEER_URL \
+                     --endpoints=MEMBER_URL"
                 ),
             }
         }

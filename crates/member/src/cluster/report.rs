@@ -15,9 +15,9 @@ use crate::state::member::MemberState;
 const NOSPACE_ADVICE: &str = "raise --quota-backend-bytes, or make space on a full disk, or delete keys and discard old \
                               revisions for good with etcdctl compact REVISION --endpoints=MEMBER_URL. Only if the alarm then \
                               stays, run etcdctl defrag --endpoints=MEMBER_URL and etcdctl alarm disarm --endpoints=MEMBER_URL";
-const CORRUPT_ADVICE: &str = "compare the members (etcdctl endpoint hashkv --endpoints=MEMBER_URLS), remove the one that \
-                              differs, run etcdctl alarm disarm --endpoints=MEMBER_URL, then add that member again with an \
-                              empty data directory";
+const CORRUPT_ADVICE: &str = "compare the members (etcdctl endpoint hashkv --rev REVISION --endpoints=MEMBER_URLS), \
+                              remove the one that differs, run etcdctl alarm disarm --endpoints=MEMBER_URL, then add that \
+                              member again with an empty data directory";
 
 /// Runs `work` without logging.
 pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {

@@ -105,7 +105,7 @@ pub(crate) fn marker_message(dir: &Path) -> String {
 pub(crate) fn advice(member: u64, has_quorum: Option<bool>) -> String {
     let replace = format!(
         "replace the member: etcdctl member remove {member:x} --endpoints=MEMBER_URL, delete its data directory, \
-         etcdctl member add, and start it with --initial-cluster-state existing"
+         etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL, and start it with --initial-cluster-state existing"
     );
     let recover = "start those that are stopped. If that gives no quorum, stop all members, and give all their data \
                    directories to etchedutl recover";

@@ -54,13 +54,14 @@ pub enum Refusal {
     RemovedByOperator(String),
     #[error(
         "this member was replaced {REPAIRS_MAX} times within a day. Check that its volume keeps its data, and then run \
-         etcdctl member remove {0:x} --endpoints=MEMBER_URL, and etcdctl member add"
+         etcdctl member remove {0:x} --endpoints=MEMBER_URL, and etcdctl member add NAME --peer-urls PEER_URL \
+         --endpoints=MEMBER_URL"
     )]
     ReplacedTooOften(u64),
     #[error(
         "too many members have started without their logs within a day. Check --data-dir, --wal-dir and the mounts. If the \
-         data are really lost, run etcdctl member remove {0:x} --endpoints=MEMBER_URL and etcdctl member add, \
-         or set the gate AlwaysJoin"
+         data are really lost, run etcdctl member remove {0:x} --endpoints=MEMBER_URL and etcdctl member add NAME \
+         --peer-urls PEER_URL --endpoints=MEMBER_URL, or set the gate AlwaysJoin"
     )]
     TooManyWithoutLog(u64),
     /// A membership change was rejected with one of etcd's errors, or the member is stopping.

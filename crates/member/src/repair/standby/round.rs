@@ -100,8 +100,9 @@ impl Step {
             if survey.has_quorum() { "" } else { "start them until they have a quorum, and " };
         let advice = format!(
             "during a restore or a rollback, go on until all members have it. Otherwise choose a side. If the others are \
-             right, {first}replace this member: etcdctl member remove, etcdctl member add, move {dir} away, and start it with \
-             --initial-cluster-state existing. If this one is right, stop all members, and give {dir} to etchedutl recover"
+             right, {first}replace this member: etcdctl member remove ID --endpoints=MEMBER_URL, etcdctl member add NAME \
+             --peer-urls PEER_URL --endpoints=MEMBER_URL, move {dir} away, and start it with --initial-cluster-state \
+             existing. If this one is right, stop all members, and give {dir} to etchedutl recover"
         );
         Self::Wait(Wait {
             reason: WaitReason::OtherHistory,

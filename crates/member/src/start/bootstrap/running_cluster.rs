@@ -63,8 +63,8 @@ fn refuse_bootstrapped(config: &Config, own: u64, existing: &[Member]) -> Result
             "member {own:x} has already been bootstrapped: its cluster knows it, but its data are not here. Either give \
              this member its data again (check --data-dir, --wal-dir and the mounts), or remove it from the cluster \
              (etcdctl member remove {own:x} --endpoints=MEMBER_URL), add it \
-             anew (etcdctl member add), move what is left of its directory away, and start it with \
-             --initial-cluster-state=existing. {hint}"
+             anew (etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL), move what is left of its directory \
+             away, and start it with --initial-cluster-state=existing. {hint}"
         );
         return Err(StartError::Bootstrap(text));
     }
@@ -95,7 +95,8 @@ fn refuse_second_cluster(
         return Ok(());
     }
     let text = "another cluster already runs at the URLs in --initial-cluster. To join it, add this member \
-                (etcdctl member add) and start it with --initial-cluster-state=existing";
+                (etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL) and start it with \
+                --initial-cluster-state=existing";
     Err(StartError::Bootstrap(text.to_owned()))
 }
 
