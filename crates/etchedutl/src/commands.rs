@@ -122,7 +122,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     if command.name() == SNAPSHOT.name()
         && given.positionals.first().is_some_and(|word| word == "save")
     {
-        let text = "nothing was saved: use etcdctl snapshot save, or etchedutl backup run";
+        let text = "nothing was saved: use etcdctl snapshot save FILE --endpoints=MEMBER_URL, or etchedutl backup run";
         return Err(Failure::Failed(text.to_owned()));
     }
     match command.name() {
@@ -216,8 +216,8 @@ fn status(given: &ParsedArguments) -> Result<String, Failure> {
         let mut text = error.to_string();
         // Opening a pipe again would block.
         if Path::new(path).is_file() && Offline::is_store(Path::new(path)).unwrap_or(false) {
-            text += "\nThis is the store of an etched member, not a snapshot. Save a snapshot with \"etcdctl snapshot save\", \
-                     or check the store of a stopped member with \"etchedutl hashkv\".";
+            text += "\nThis is the store of an etched member, not a snapshot. Save a snapshot with \"etcdctl snapshot save \
+                     FILE --endpoints=MEMBER_URL\", or check the store of a stopped member with \"etchedutl hashkv\".";
         }
         Failure::Failed(text)
     };

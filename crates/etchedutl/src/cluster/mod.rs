@@ -215,9 +215,12 @@ fn remove(mut directory: ClusterDir, names: &[String]) -> Result<String, Failure
     directory.plan.clients.retain(|client| !names.contains(&client.name));
     directory.save(|_| false)?;
     names.iter().try_for_each(|name| directory.archive(name))?;
-    Ok("The files are now in the folder \"removed\". Their certificates stay valid until you change the CAs.\n\
-        In a running cluster, also run etcdctl member remove, or etcdctl user delete.\n"
-        .to_owned())
+    Ok(format!(
+        "The files are now in the folder \"removed\". Their certificates stay valid until you change the CAs.\n\
+         In a running cluster, also remove the member or the user:\n  {}\n  {}\n",
+        etcdctl(&directory, "member remove ID"),
+        etcdctl(&directory, "user delete NAME")
+    ))
 }
 
 fn renew(mut directory: ClusterDir, given: &ParsedArguments) -> Result<String, Failure> {
