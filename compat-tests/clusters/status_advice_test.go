@@ -76,13 +76,25 @@ func TestStatusUsesASeparateHTTPPortAndComparesTheClocks(t *testing.T) {
 		t.Cleanup(server.Close)
 		endpoints = append(endpoints, "--endpoints="+server.URL)
 	}
-	statusThrough(t, members[0]).await("the flag", func(report statusReport) bool {
-		return strings.Contains(report.output, "--listen-client-http-urls")
-	})
+	require.Contains(t, statusThrough(t, members[0]).healthy().output, "--listen-client-http-urls")
 	status := statusThrough(t, members[0], endpoints...)
 	status.healthy()
 	drift.Store(int64(time.Hour))
 	require.Contains(t, status.finds(2, "clock-drift m2").Evidence, "ahead of")
+}
+
+func TestStatusFindsAHangingDiskWithoutMetrics(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, StableLeader).Members
+	members[1].Kill()
+	members[1].Launch(t, "--listen-client-http-urls=http://"+FreePort(t))
+	status := statusThrough(t, members[0])
+	status.healthy()
+	lead(t, members, members[0])
+	defer hang(t, members[1], "log")()
+	put(t, client(t, members[0]), "k", "v")
+	status.finds(2, "disk-hangs m1")
 }
 
 func TestTheLogAndStatusNameAPeerPortThatIsOnlyOnLoopback(t *testing.T) {

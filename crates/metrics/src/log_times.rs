@@ -27,9 +27,13 @@ impl LogTimes {
         }
     }
 
+    /// Returns how long the current write has been running, or zero if there is none.
+    pub fn write_pending(&self, now: Instant) -> Duration {
+        self.writing_since.lock().map_or(Duration::ZERO, |since| now.duration_since(since))
+    }
+
     pub fn render(&self, text: &mut String, now: Instant) {
-        let writing_since = *self.writing_since.lock();
-        let pending = writing_since.map_or(Duration::ZERO, |since| now.duration_since(since));
+        let pending = self.write_pending(now);
         let help = "How long the current WAL write and fsync have been running.";
         Family::new(text, "etched_wal_write_pending_seconds", "gauge", help)
             .sample("", pending.as_secs_f64());

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use etched_client::ClientConfig;
 use etched_proto::etcdserverpb as pb;
@@ -206,6 +207,16 @@ fn a_broken_link_names_a_peer_url_that_the_cluster_does_not_know() {
         assert_eq!(found(&report), "link-broken m3, link-broken m3");
         assert_eq!(report.findings[0].advice.contains("update the stored URL"), metrics == moved);
     }
+}
+
+#[test]
+fn a_port_that_rejects_scrapes_is_healthy_unless_a_write_hangs() {
+    let grpc_only = || Probe { scrapes: None, rejects_scrapes: true, ..serving(3, "") };
+    let report = with_third(grpc_only());
+    assert_eq!(report.health, Health::Healthy);
+    assert!(report.unseen[0].text.contains("--listen-client-http-urls"));
+    let hangs = Probe { write_pending: Duration::from_secs(5), ..grpc_only() };
+    assert_eq!(found(&with_third(hangs)), "disk-hangs m3");
 }
 
 #[test]

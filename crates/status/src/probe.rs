@@ -95,6 +95,10 @@ pub(crate) struct Probe {
     /// The first and the latest scrape, both from the same member.
     pub(crate) scrapes: Option<[Arc<Scrape>; 2]>,
     pub(crate) scrape_error: Option<String>,
+    /// Whether the latest metrics request was rejected. One that timed out or found no listener may indicate a fault.
+    pub(crate) rejects_scrapes: bool,
+    /// How long a WAL write had been pending at the latest status. etched reports this only for a long write.
+    pub(crate) write_pending: Duration,
     pub(crate) clock: Option<ClockOffset>,
     /// Whether several members have responded at this endpoint.
     pub(crate) is_balanced: bool,
@@ -240,7 +244,7 @@ impl Probe {
     }
 
     pub(crate) fn write_pending_seconds(&self) -> f64 {
-        self.value("etched_wal_write_pending_seconds").unwrap_or(0.0)
+        self.value("etched_wal_write_pending_seconds").unwrap_or(self.write_pending.as_secs_f64())
     }
 
     /// Returns the bytes that count towards the quota. etcd counts its whole database file.

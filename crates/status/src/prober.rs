@@ -26,6 +26,8 @@ use crate::text::printable;
 const CALL_INTERVALS_MILLIS: [u64; 6] = [10, 10, 110, 10, 10, 40];
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(850);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
+/// The `Status` response header that reveals a hanging disk at a port without metrics.
+const WRITE_PENDING: &str = "etched-wal-write-pending-ms";
 
 pub(crate) struct Prober {
     pub(crate) client: Arc<Client>,
@@ -65,7 +67,11 @@ impl Prober {
                     probe.scrapes = Some([first, latest]);
                     probe.scrape_error = None;
                 }
-                Err(error) => probe.scrape_error = Some(printable(&error.to_string())),
+                Err(error) => {
+                    probe.rejects_scrapes =
+                        !matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::ConnectionRefused);
+                    probe.scrape_error = Some(printable(&error.to_string()));
+                }
             });
             sleep(SCRAPE_INTERVAL).await;
         }
@@ -165,7 +171,11 @@ impl Prober {
             probe.has_responded = true;
             probe.failure = None;
         }
-        let status = result?.into_inner();
+        let response = result?;
+        let millis = response.metadata().get(WRITE_PENDING).and_then(|it| it.to_str().ok());
+        probe.write_pending =
+            Duration::from_millis(millis.and_then(|it| it.parse().ok()).unwrap_or(0));
+        let status = response.into_inner();
         probe.first_applied.get_or_insert(status.raft_applied_index);
         probe.status = Some(status);
         if probe.scrape().is_some_and(|scrape| scrape.member_id() != probe.member_id()) {

@@ -47,7 +47,23 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
         ),
     ];
     let essential = essential.into_iter().map(|text| Unseen { text, is_essential: true });
-    essential.chain(optional.into_iter().flatten()).collect()
+    essential.chain(without_metrics(facts)).chain(optional.into_iter().flatten()).collect()
+}
+
+/// Whether the member serves at a port that has no metrics by design, as with `--listen-client-http-urls`.
+fn serves_only_grpc(member: &Member, state: State<'_>) -> bool {
+    state == State::Serving && member.probe.scrape().is_none() && member.probe.rejects_scrapes
+}
+
+fn without_metrics(facts: &Facts<'_>) -> Option<Unseen> {
+    let states = facts.states.iter().filter(|(member, state)| serves_only_grpc(member, *state));
+    let members: Vec<_> = states.map(|(member, _)| *member).collect();
+    let text = format!(
+        "The disk, links and certificates of {}: the client URL serves no metrics. To check them, add a URL from \
+         --listen-client-http-urls or --listen-metrics-urls to --endpoints.",
+        names(&members)
+    );
+    (!members.is_empty()).then_some(Unseen { text, is_essential: false })
 }
 
 fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<String> {
@@ -73,7 +89,7 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
                 .as_deref()
                 .unwrap_or("they came too late, or this user may not see them")
         ))
-    } else if probe.scrape().is_none() {
+    } else if probe.scrape().is_none() && !probe.is_proxy() && !serves_only_grpc(member, state) {
         let reason = probe.scrape_error.as_deref().unwrap_or("no response in time");
         Some(format!(
             "The disk, links and certificates of {name}: {} has given no metrics ({reason}). If it has \

@@ -1,7 +1,7 @@
 //! `etcdserverpb.Maintenance`, except for Snapshot.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etched_apply::error::Error;
@@ -14,6 +14,7 @@ use etched_member::cluster::downgrade;
 use etched_member::cluster::leader::rights;
 use etched_member::peers;
 use etched_member::repair::corruption::hash_with_permit;
+use etched_member::state::clock;
 use etched_member::state::member::MemberState;
 use etched_member::store::flush::defragment;
 use etched_net::origin::CallContext;
@@ -47,6 +48,20 @@ pub(crate) async fn require_root(
     rights::check_current(member, credentials, member.catch_up_if_quorum(), check).await
 }
 
+impl MaintenanceService {
+    /// Adds a header while a WAL write hangs. Reads still succeed then, so `etchedutl status` has no other evidence at a
+    /// port without metrics.
+    fn status_response(&self, status: pb::StatusResponse) -> Response<pb::StatusResponse> {
+        let mut response = Response::new(status);
+        let pending = self.member.metrics.log_times.write_pending(clock::now());
+        if pending >= Duration::from_secs(1) {
+            let millis = pending.as_millis() as u64;
+            response.metadata_mut().insert("etched-wal-write-pending-ms", millis.into());
+        }
+        response
+    }
+}
+
 #[tonic::async_trait]
 impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Reply<pb::AlarmResponse> {
@@ -77,7 +92,7 @@ impl Maintenance for MaintenanceService {
             let kind = pb::AlarmType::try_from(*kind).map_or("UNKNOWN", |kind| kind.as_str_name());
             errors.push(format!("memberID:{member_id} alarm:{kind}"));
         }
-        Ok(Response::new(pb::StatusResponse {
+        Ok(self.status_response(pb::StatusResponse {
             header: Some(self.member.header(self.member.reader.current_revision())),
             version: etched_cluster::version::ETCD_VERSION.to_owned(),
             db_size: sizes.total_bytes as i64,
