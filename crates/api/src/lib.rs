@@ -8,8 +8,11 @@
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
 mod admission;
+pub mod connection;
 pub mod gateway;
 pub mod http;
+pub mod kept_state;
+pub mod serving;
 mod spill;
 pub mod state;
 mod tonic_services;

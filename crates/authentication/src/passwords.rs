@@ -51,6 +51,11 @@ impl Passwords {
         Self { cost, workers, cache: PasswordCache::new() }
     }
 
+    /// For the simulation, whose clock does not wait for other threads: callers hash passwords on their own thread.
+    pub fn hash_inline(&self) {
+        self.workers.run_inline();
+    }
+
     /// Checks that a password is short enough, without hashing it.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 //! Callers queue while no thread is free. A canceled caller is removed from the queue.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 use etched_apply::error::Error;
@@ -34,6 +34,8 @@ struct ThreadGroup {
     queue: Arc<Mutex<Receiver<Job>>>,
     started: Mutex<usize>,
     started_jobs: AtomicUsize,
+    /// Whether callers run their jobs themselves.
+    is_inline: AtomicBool,
 }
 
 /// A permit to run one job on a thread.
@@ -59,11 +61,17 @@ impl WorkerPool {
                 queue: Arc::new(Mutex::new(queue)),
                 started: Mutex::new(0),
                 started_jobs: AtomicUsize::new(0),
+                is_inline: AtomicBool::new(false),
             }
         };
         let primary = group(threads, false);
         let helpers = group(helpers, true);
         Self { primary, helpers, waiting: AtomicUsize::new(0) }
+    }
+
+    /// From now on, callers run their jobs themselves. No job waits then, so the helpers get none.
+    pub(super) fn run_inline(&self) {
+        self.primary.is_inline.store(true, Ordering::Relaxed);
     }
 
     /// Waits for a free thread.
@@ -122,6 +130,9 @@ impl WorkerPermit<'_> {
         self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
+        if self.group.is_inline.load(Ordering::Relaxed) {
+            return Ok(work());
+        }
         let (sender, receiver) = oneshot::channel();
         let permit = self.permit;
         let job = Box::new(move || {

@@ -2,11 +2,11 @@
 //!
 //! etcd advertises port 0 unchanged, so clients and peers cannot connect to it.
 
+use etched_api::connection::Service;
 use etched_api::http::PortKind;
 use etched_member::state::config::{Config, Listen, ListenAddress};
 
 use crate::listen::Ports;
-use crate::service::Service;
 
 /// Hosts that had port 0, and the port that each of them got.
 type ChosenPorts = Vec<(String, u16)>;

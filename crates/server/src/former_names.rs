@@ -43,8 +43,8 @@ pub mod parts {
     pub use etched_net::tcp::{pause_after, set_keepalive as probe};
 
     pub use crate::bind::{ListenSocket, bind};
-    use crate::service::Service;
     use crate::tls_settings::TlsSettings;
+    use etched_api::connection::Service;
 
     /// Accepts TLS connections.
     pub struct TlsAcceptor(etched_net::tls_accept::TlsAcceptor);

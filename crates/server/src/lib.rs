@@ -44,7 +44,6 @@ mod preflight;
 mod receive_buffer;
 mod repair;
 mod run;
-mod service;
 #[cfg(all(test, debug_assertions))]
 mod service_tests;
 #[cfg(test)]

@@ -43,6 +43,12 @@ impl<R: AdmissionPolicy> FairSemaphore<R> {
         self.0.lock().used(caller)
     }
 
+    /// The capacity in use, plus one for each waiting request.
+    pub(crate) fn load(&self) -> usize {
+        let queue = self.0.lock();
+        queue.used(CallerId::Connection(0)).total + queue.waiting()
+    }
+
     /// Whether at least `most` requests are waiting, and more than [`WAITERS_PER_CALLER_MIN`] of them belong to this
     /// caller.
     pub(crate) fn has_too_many_waiters(&self, caller: CallerId, most: usize) -> bool {

@@ -199,6 +199,11 @@ impl ProposalQueue {
         self.with_deadline(origin, queued).await
     }
 
+    /// See [`FairSemaphore::load`].
+    pub(crate) fn load(&self) -> usize {
+        self.semaphore.load()
+    }
+
     /// Waits for something that a write needs, until [`Self::deadline`] fails.
     pub(crate) async fn with_deadline<T>(
         &self,

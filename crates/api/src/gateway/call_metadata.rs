@@ -1,9 +1,10 @@
 //! Takes metadata and the timeout of a call from the headers of an HTTP request.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request};
+use tokio::time::Instant;
 use tonic::Status;
 
 use etched_net::grpc::{self, find_invalid_base64};

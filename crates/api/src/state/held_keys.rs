@@ -122,6 +122,11 @@ impl HeldKeys {
         None
     }
 
+    /// Number of keys that are in use or are being deleted.
+    pub(crate) fn count(&self) -> usize {
+        self.keys.lock().len()
+    }
+
     /// The keys that are being deleted.
     pub(crate) fn pending_deletions(&self) -> Vec<PendingDeletion> {
         let pending = |(key, state): (&Bytes, &Key)| {

@@ -151,6 +151,11 @@ impl MemoryPool {
         self.semaphore.used(caller)
     }
 
+    /// See [`FairSemaphore::load`].
+    pub(crate) fn load(&self) -> usize {
+        self.semaphore.load()
+    }
+
     /// Bytes that are free for a caller.
     pub(crate) fn capacity_for(&self, caller: CallerId) -> usize {
         let Usage { total: by_all, by_caller } = self.semaphore.used(caller);

@@ -7,7 +7,7 @@ pub(crate) mod memory;
 pub(crate) mod progress_budget;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use etched_member::repair::corruption::PEER_HASHES_MAX;
@@ -109,6 +109,25 @@ impl Api {
         expiries: impl Fn() -> Vec<Certificates> + Send + Sync + 'static,
     ) -> Self {
         Self { certificate_expiries: Box::new(expiries), ..self }
+    }
+
+    /// Names the budgets and queues that are in use. There must be none after all clients have left.
+    pub fn resources_in_use(&self) -> Vec<&'static str> {
+        let memory = &self.memory;
+        let loads = [
+            ("proposals", self.writes.load()),
+            ("write requests", memory.write_requests.load()),
+            ("other requests", memory.unqueued.load()),
+            ("read responses", memory.reads.load()),
+            ("write responses", memory.write_responses.load()),
+            ("unsent responses", memory.unsent.load()),
+            ("chunked responses", Arc::strong_count(&memory.senders) - 1),
+            ("watch streams", self.watch_streams.load(Ordering::Relaxed)),
+            ("lock keys", self.held_keys.count()),
+            ("lock calls", self.locking.receiver_count()),
+            ("connections", self.draining.receiver_count()),
+        ];
+        loads.into_iter().filter(|(_, load)| *load > 0).map(|(name, _)| name).collect()
     }
 
     pub(super) fn certificate_expiries(&self) -> Vec<Certificates> {

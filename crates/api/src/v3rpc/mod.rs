@@ -12,7 +12,7 @@ pub(crate) mod slow_reads;
 mod tonic_adapter;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_authentication::{Credentials, HasCredentials, NoCredentials};
@@ -177,8 +177,8 @@ fn check_headers(
         }
     };
     member.metrics.count_client_request(method.kind() != MethodKind::Unary, version);
-    let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-    Ok((encoding, deadline.map(Deadline::from_std)))
+    let deadline = timeout.and_then(|timeout| Deadline::now().checked_add(timeout));
+    Ok((encoding, deadline))
 }
 
 /// A unary handler gets the origin `o`, the message `m` and its bytes `b`.

@@ -5,11 +5,12 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_member::state::blocking::{self, IfRefused, Pool};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::admission::{
@@ -25,7 +26,7 @@ const MICROSECOND_COST: usize = 256;
 
 thread_local! {
     /// A thread that has entered no pool uses the blocking threads of its own runtime.
-    static POOL: RefCell<ReadPool> = RefCell::new(ReadPool { turns: FairSemaphore::new(ReadPoolPolicy::new(READ_THREADS)), threads: Arc::new([]) });
+    static POOL: RefCell<ReadPool> = RefCell::new(ReadPool::without_threads(etched_system::cores()));
 }
 
 /// Owns the threads of a [`ReadPool`]. Each starts when it is needed, and ends after ten idle seconds.
@@ -45,7 +46,7 @@ impl ReadThreads {
     pub fn pool(&self) -> ReadPool {
         let threads = self.0.iter().map(|thread| (Arc::clone(thread), Arc::new(Semaphore::new(1))));
         ReadPool {
-            turns: FairSemaphore::new(ReadPoolPolicy::new(self.0.len())),
+            turns: FairSemaphore::new(ReadPoolPolicy::new(self.0.len(), etched_system::cores())),
             threads: threads.collect(),
         }
     }
@@ -67,6 +68,12 @@ pub struct ReadPool {
 }
 
 impl ReadPool {
+    /// A pool for tests, which takes turns as on a machine with this many cores.
+    pub fn without_threads(cores: usize) -> Self {
+        let turns = FairSemaphore::new(ReadPoolPolicy::new(READ_THREADS, cores));
+        Self { turns, threads: Arc::new([]) }
+    }
+
     /// From now on, the long reads of this thread use this pool.
     pub fn enter(&self) {
         POOL.set(self.clone());
@@ -87,8 +94,8 @@ struct ReadPoolPolicy {
 }
 
 impl ReadPoolPolicy {
-    fn new(all: usize) -> Self {
-        Self { all, shared: etched_system::cores().clamp(2, all - all / 4) }
+    fn new(all: usize, cores: usize) -> Self {
+        Self { all, shared: cores.clamp(2, all - all / 4) }
     }
 }
 

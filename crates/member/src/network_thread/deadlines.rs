@@ -44,7 +44,8 @@ impl TimerQueue {
         self.wakers.insert(key, waker.clone());
         if self.armed.is_none_or(|armed| deadline < armed) {
             self.armed = Some(deadline);
-            self.rearmed.notify_one();
+            // Simulated members share a thread, so there may be several timers, and some may be paused.
+            self.rearmed.notify_waiters();
         }
         key
     }

@@ -14,7 +14,7 @@ use etched_apply::raft_request::{self, RequestKind};
 use etched_consensus::Node;
 use etched_proto::raftpb;
 use etched_wal::disk::Disk;
-use etched_watch::CatchUp;
+use etched_watch::{Budget, CatchUp};
 use prost::Message;
 
 use super::{Fatal, RaftThread};
@@ -135,6 +135,13 @@ impl<D: Disk> SteppedMember<D> {
             }
         }
         Ok(())
+    }
+
+    /// Runs one round of the catch-up thread. Returns whether another one should follow at once.
+    pub fn catch_up_once(&mut self, budget: &Budget) -> Result<bool, Error> {
+        let round = self.catch_up.run(&self.state.reader, budget)?;
+        self.state.wakes.wake(round.wakes);
+        Ok(round.more)
     }
 
     /// What was applied since the last call. Only after [`Self::start`].

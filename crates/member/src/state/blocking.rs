@@ -18,6 +18,17 @@ thread_local! {
     static ENTERED: RefCell<Option<Arc<Pool>>> = const { RefCell::new(None) };
 }
 
+#[cfg(any(test, feature = "testing"))]
+thread_local! {
+    static SIMULATED_DELAY: std::cell::Cell<Option<Duration>> = const { std::cell::Cell::new(None) };
+}
+
+/// From now on, this thread does its blocking work itself, and waits for `delay` before and after it.
+#[cfg(any(test, feature = "testing"))]
+pub fn simulate(delay: Duration) {
+    SIMULATED_DELAY.set(Some(delay));
+}
+
 /// What to do with work if the pool has no threads and the OS cannot spawn one.
 #[derive(Clone, Copy)]
 pub enum IfRefused {
@@ -43,6 +54,11 @@ pub fn run_on<T: Send + 'static>(
 ) -> impl Future<Output = Option<T>> {
     let task = Arc::new(Mutex::new(Task { work: Some(work), result: None, waker: None }));
     async move {
+        #[cfg(any(test, feature = "testing"))]
+        if SIMULATED_DELAY.get().is_some() {
+            Box::pin(run_simulated(&*task)).await;
+            return task.lock().result.take()?.ok();
+        }
         let job = Arc::downgrade(&task);
         let Some(pool) = pool else {
             tokio::task::spawn_blocking(move || job.upgrade().map(|job| job.run())).await.ok()?;
@@ -61,6 +77,14 @@ pub fn run_on<T: Send + 'static>(
         });
         result.await.ok()
     }
+}
+
+#[cfg(any(test, feature = "testing"))]
+async fn run_simulated(job: &impl Job) {
+    let delay = SIMULATED_DELAY.get().unwrap_or_default();
+    tokio::time::sleep(delay).await;
+    job.run();
+    tokio::time::sleep(delay).await;
 }
 
 struct Task<F, T> {

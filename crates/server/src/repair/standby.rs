@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etched_api::connection::Service;
 use etched_api::http::PortKind;
 use etched_datadir::error::StartError;
 use etched_member::repair::evidence::protocol::STATUS;
@@ -21,7 +22,6 @@ use tokio::sync::watch;
 use tokio::task::spawn_local;
 
 use crate::listen::{self, AcceptedStream, ConnectionLimits, ListenEndpoint, Ports};
-use crate::service::Service;
 use crate::tls_settings::TlsSettings;
 
 /// A connection has one request, and is closed after this time.

@@ -6,22 +6,21 @@
 //! ```
 
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use etched_api::connection::Service;
 use etched_api::http::PortKind;
+use etched_api::kept_state::KeptState;
+use etched_api::serving::end_service;
 use etched_api::state::{Api, HeldKeys};
-use etched_api::v3rpc::{BLOCKING_THREADS, ReadPool, ReadThreads, resume_cleanups};
 use etched_audit::Audit;
 use etched_authentication::TokenProvider;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_member::auth::root_user;
-use etched_member::cluster::publish;
-use etched_member::lifecycle::{
-    Cause, Failure, Impairment, Lifecycle, Phase, StopReason, Transition,
-};
-use etched_member::network_thread;
+use etched_member::lifecycle::{Cause, Failure, Lifecycle, Phase, StopReason, Transition};
 use etched_member::peers::NetworkSetup;
 use etched_member::peers::links::client::PeerClient;
 use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
@@ -35,50 +34,35 @@ use etched_member::start::bootstrap::open_storage::open_storage;
 use etched_member::start::bootstrap::running_cluster::refuse_running_cluster;
 use etched_member::start::bootstrap::{self, MemberParts};
 use etched_member::start::supervisor::Exit;
-use etched_member::start::{tasks, visibility};
-use etched_member::state::blocking::Pool;
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::watch::catch_up;
 use etched_storage::Storage;
 use etched_wal::disk::{Disk, RealDisk};
 use tokio::runtime::Runtime;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
-use tokio::task::LocalSet;
+use tokio::sync::watch;
 
-use crate::bind::ListenSocket;
-use crate::listen::{
-    self, AcceptedStream, ConnectionCounter, ConnectionLimits, ListenEndpoint, Listener, Ports,
-};
-use crate::service::Service;
+use crate::listen::{self, ConnectionLimits, Listener, Ports};
 use crate::{join_cluster, limits, memory_limit};
 use etched_net::systemd;
 
 mod embed;
-mod kept_state;
 mod network_threads;
 mod process;
+mod serving;
 mod span_exporter;
 
 pub(crate) use embed::start_with;
 pub use embed::{Handle, start};
-use kept_state::KeptState;
-use network_threads::{ConnectionGuard, NetworkThread};
 pub use process::report_damage_on_panic;
 use process::{Process, Progress};
+use serving::{address, spawn_network, spawn_peers};
 use span_exporter::SpanSender;
 
 /// The reason in the log when a removed member ends, with etcd's text.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 /// How long a removed member still serves, as in etcd.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
-/// How long after startup a member waits for a quorum before it accepts clients. Scripts assume that an open port means
-/// a ready server.
-const QUORUM_WAIT: Duration = Duration::from_millis(1500);
-/// During shutdown, how long a thread waits for large reads and lingering connections.
-const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stop waits for pending Lock calls. Every request timeout is longer, so callers still get their error.
-const LOCKS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings that [`Config`] does not have.
 #[derive(Clone, Default)]
@@ -384,10 +368,8 @@ impl RunningMember {
     /// Stops the member: it hands over its leadership, ends open streams, finishes requests, and writes everything to
     /// the disk.
     pub(crate) fn stop(self) {
-        self.transfer_leadership();
-        let _ = self.stop.send(true);
-        self.wait_for_locks();
-        self.state.hub.close();
+        let pause = async |time| std::thread::sleep(time);
+        run_blocking(end_service(&self.state, &self.stop, &self.locking, pause));
         join(self.network);
         join(self.catch_up);
         // The flusher's last checkpoint needs the log, so the raft thread ends after it.
@@ -408,20 +390,6 @@ impl RunningMember {
         }
     }
 
-    /// Most locks are held briefly, and clients do not retry a failed Lock. Elections last long, so Campaign calls do
-    /// not delay a stop. This member accepts no new calls, so an Unlock can arrive only through another leader.
-    fn wait_for_locks(&self) {
-        let member = &self.state;
-        let deadline = Instant::now() + LOCKS_TIMEOUT;
-        while !self.locking.is_closed()
-            && member.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
-            && member.is_following()
-            && Instant::now() < deadline
-        {
-            std::thread::sleep(member.config.heartbeat_interval / 10);
-        }
-    }
-
     /// Tells all threads to end, but waits for none, because a thread that the others need may have ended.
     fn abandon(&self) {
         let _ = self.stop.send(true);
@@ -434,28 +402,13 @@ impl RunningMember {
         }
         let _ = self.stop_peers.send(true);
     }
+}
 
-    /// If this member leads and there is another voter, hands over the leadership.
-    fn transfer_leadership(&self) {
-        let member = &self.state;
-        let reason = member.lifecycle.phase().stop_reason();
-        if !member.is_leader() || matches!(reason, Some(StopReason::Removed | StopReason::Snapshot))
-        {
-            return;
-        }
-        let Some(to) = etched_member::peers::longest_connected(member) else { return };
-        let deadline = Instant::now() + member.config.request_timeout();
-        member.raft.send(Event::Resign(to));
-        while !member.is_following() {
-            // When all members stop together, no peer is left to take over.
-            if Instant::now() >= deadline
-                || etched_member::peers::longest_connected(member).is_none()
-            {
-                tracing::warn!("leadership transfer failed");
-                return;
-            }
-            std::thread::sleep(member.config.heartbeat_interval / 10);
-        }
+/// Runs a future that blocks its thread wherever it has to wait.
+fn run_blocking<T>(future: impl Future<Output = T>) -> T {
+    match Box::pin(future).as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => output,
+        Poll::Pending => unreachable!("the future blocks until it is ready"),
     }
 }
 
@@ -500,256 +453,6 @@ fn thread_builder(name: &str) -> std::thread::Builder {
     std::thread::Builder::new()
         .name(name.to_owned())
         .stack_size(etched_member::state::background::STACK_BYTES)
-}
-
-fn address(bound: &Listener) -> String {
-    match &bound.socket {
-        ListenSocket::Tcp(listener) => {
-            listener.local_addr().map_or_else(|_| String::new(), |address| address.to_string())
-        }
-        ListenSocket::Unix(listener) => listener
-            .local_addr()
-            .ok()
-            .and_then(|address| address.as_pathname().map(|path| path.display().to_string()))
-            .unwrap_or_default(),
-    }
-}
-
-fn log_serving(member: &MemberState, served: &[(String, Arc<ListenEndpoint>)]) {
-    tracing::info!(
-        "local-member-id" = %format!("{:x}", member.member_id),
-        "cluster-id" = %format!("{:x}", member.cluster_id),
-        "published local member to cluster through raft"
-    );
-    root_user::report(member);
-    tracing::info!("ready to serve client requests");
-    for (address, endpoint) in served {
-        let traffic = match endpoint.service {
-            Service::GrpcAndHttp => "grpc+http",
-            Service::Grpc => "grpc",
-            Service::Http(PortKind::Client) => "http",
-            Service::Http(_) => {
-                tracing::info!(address, "serving metrics");
-                continue;
-            }
-        };
-        if endpoint.plain {
-            tracing::info!(
-                traffic,
-                address,
-                "serving client traffic insecurely; this is strongly discouraged!"
-            );
-        }
-        if endpoint.tls.is_some() {
-            tracing::info!(traffic, address, "serving client traffic securely");
-        }
-    }
-}
-
-/// Starts the thread for all traffic with other members.
-fn spawn_peers(
-    api: &Arc<Api>,
-    runtime: Runtime,
-    bound: Vec<Listener>,
-    number: usize,
-    stopped: watch::Receiver<bool>,
-) -> JoinHandle<()> {
-    for bound in &bound {
-        tracing::info!(address = address(bound), "serving peer traffic");
-    }
-    let api = Arc::clone(api);
-    spawn("peers", move || {
-        let local = LocalSet::new();
-        let member = &api.member;
-        let blocking = Pool::enter(BLOCKING_THREADS);
-        network_thread::enter::enter(&local, member, number);
-        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(member), number));
-        let (sender, receiver) = mpsc::unbounded_channel();
-        spawn_accept(&local, bound, &[sender], &stopped);
-        local.block_on(&runtime, serve_connections(api, receiver, stopped));
-        runtime.shutdown_timeout(THREADS_TIMEOUT);
-        blocking.stop(THREADS_TIMEOUT);
-    })
-}
-
-/// Starts the first network thread. It also accepts connections, and starts and joins the other threads.
-fn spawn_network<D: Disk>(
-    api: &Arc<Api>,
-    runtime: Runtime,
-    bound: Vec<Listener>,
-    threads: usize,
-    stopped: &watch::Receiver<bool>,
-    (disk, is_restart): (D, bool),
-) -> JoinHandle<()> {
-    let api = Arc::clone(api);
-    let stopped = stopped.clone();
-    let read_threads = ReadThreads::new(api.member.raft.budgets.limit);
-    spawn("network-0", move || {
-        let local = LocalSet::new();
-        let member = &api.member;
-        let reads = read_threads.pool();
-        let blocking = Pool::enter(BLOCKING_THREADS);
-        network_thread::enter::enter(&local, member, 0);
-        reads.enter();
-        local.spawn_local(etched_member::leases::pulse::run(Arc::clone(member), 0));
-        let (sender, accepted) = mpsc::unbounded_channel();
-        let published = Arc::clone(member);
-        let stopped_too = stopped.clone();
-        local.spawn_local(async move {
-            accept_clients(&published, bound, &[sender], stopped_too, is_restart).await;
-        });
-        resume_cleanups(&local, &api);
-        tasks::spawn(&local, member, disk, &stopped);
-        local.spawn_local(memory_limit::monitor_key_memory(Arc::clone(member), stopped.clone()));
-        let (first, receiver) = connection_queue(&runtime);
-        let serving = serve_connections(Arc::clone(&api), receiver, stopped.clone());
-        let distributing = local.spawn_local(async move {
-            let start = |number| spawn_further_network(&api, &reads, number, &stopped);
-            network_threads::distribute(&api, first, threads, start, accepted, stopped.clone())
-                .await
-        });
-        local.block_on(&runtime, serving);
-        let others = local.block_on(&runtime, distributing).unwrap_or_default();
-        runtime.shutdown_timeout(THREADS_TIMEOUT);
-        blocking.stop(THREADS_TIMEOUT);
-        // This thread's tasks may hold memory that the other threads are waiting for.
-        drop(local);
-        others.into_iter().for_each(join);
-        read_threads.stop(THREADS_TIMEOUT);
-    })
-}
-
-fn spawn_further_network(
-    api: &Arc<Api>,
-    reads: &ReadPool,
-    number: usize,
-    stopped: &watch::Receiver<bool>,
-) -> std::io::Result<(NetworkThread<AcceptedConnection>, JoinHandle<()>)> {
-    let api = Arc::clone(api);
-    let reads = reads.clone();
-    let stopped = stopped.clone();
-    // Send the runtime to the thread only once both exist, because a task must not drop a runtime.
-    let (start, started) = std::sync::mpsc::channel::<(Runtime, _)>();
-    let handle = thread_builder(&format!("network-{number}")).spawn(move || {
-        let Ok((runtime, receiver)) = started.recv() else { return };
-        let local = LocalSet::new();
-        let member = &api.member;
-        let blocking = Pool::enter(BLOCKING_THREADS);
-        network_thread::enter::enter(&local, member, number);
-        reads.enter();
-        local.spawn_local(etched_member::leases::pulse::run_on_demand(Arc::clone(member), number));
-        local.block_on(&runtime, serve_connections(api, receiver, stopped));
-        runtime.shutdown_timeout(THREADS_TIMEOUT);
-        blocking.stop(THREADS_TIMEOUT);
-    })?;
-    let runtime = runtime()?;
-    let (thread, receiver) = connection_queue(&runtime);
-    start.send((runtime, receiver)).expect("the thread waits for its runtime");
-    Ok((thread, handle))
-}
-
-type CountedConnection = AcceptedConnection<(OwnedSemaphorePermit, ConnectionGuard)>;
-
-fn connection_queue(
-    runtime: &Runtime,
-) -> (NetworkThread<AcceptedConnection>, mpsc::UnboundedReceiver<CountedConnection>) {
-    let (sender, receiver) = mpsc::unbounded_channel();
-    // The thread may have ended, because the server is stopping.
-    let hand_over =
-        move |(endpoint, stream, slot), guard| drop(sender.send((endpoint, stream, (slot, guard))));
-    (NetworkThread::new(runtime.handle(), hand_over), receiver)
-}
-
-type AcceptedConnection<Permit = OwnedSemaphorePermit> =
-    (Arc<ListenEndpoint>, AcceptedStream, Permit);
-
-/// Accepts clients once the member is published. A member with data but no leader accepts them a bit later, for
-/// requests that need no quorum; [`visibility`] decides whether gRPC clients see it. Metrics ports open at once.
-async fn accept_clients(
-    member: &MemberState,
-    bound: Vec<Listener>,
-    senders: &[mpsc::UnboundedSender<AcceptedConnection>],
-    stopped: watch::Receiver<bool>,
-    is_restart: bool,
-) {
-    let served: Vec<_> = bound.iter().map(|of| (address(of), Arc::clone(&of.endpoint))).collect();
-    let is_metrics = |bound: &Listener| bound.endpoint.service == Service::Http(PortKind::Metrics);
-    let (metrics, clients) = bound.into_iter().partition(is_metrics);
-    let local = LocalSet::new();
-    spawn_accept(&local, metrics, senders, &stopped);
-    let open = async {
-        let lifecycle = &member.lifecycle;
-        let may_serve_alone = is_restart && publish::may_serve_without_quorum(member);
-        lifecycle.wait_while_joining(QUORUM_WAIT).await;
-        if may_serve_alone {
-            lifecycle.advance(Transition::Set(Impairment::Unpublished, true));
-        }
-        lifecycle.wait_for(Phase::accepts_clients).await;
-        if lifecycle.is_published() {
-            // After a snapshot, raft has not heard from the leader yet. Calls that need one would fail permanently.
-            let has_leader = member.raft.until_leader_is_not(None);
-            let _ = tokio::time::timeout(member.config.request_timeout(), has_leader).await;
-        }
-        spawn_accept(&local, clients, senders, &stopped);
-        visibility::run(member).await;
-        log_serving(member, &served);
-    };
-    let mut stop = stopped.clone();
-    tokio::select! {
-        () = local.run_until(open) => {}
-        _ = stop.wait_for(|stop| *stop) => {}
-    }
-    local.await;
-}
-
-fn spawn_accept(
-    local: &LocalSet,
-    bound: Vec<Listener>,
-    senders: &[mpsc::UnboundedSender<AcceptedConnection>],
-    stopped: &watch::Receiver<bool>,
-) {
-    let next = std::rc::Rc::new(std::cell::Cell::new(0));
-    for bound in bound {
-        let senders = senders.to_vec();
-        let stopped = stopped.clone();
-        let next = next.clone();
-        local.spawn_local(async move {
-            let hand_over = |endpoint, stream, slot| {
-                let number = next.replace(next.get() + 1) % senders.len();
-                // A thread may have ended, because the server is stopping.
-                let _ = senders[number].send((endpoint, stream, slot));
-            };
-            if let Err(error) = listen::accept(bound, stopped, hand_over).await {
-                tracing::error!(error = %error, "a listener failed");
-            }
-        });
-    }
-}
-
-async fn serve_connections<Permit: 'static>(
-    api: Arc<Api>,
-    mut connections: mpsc::UnboundedReceiver<AcceptedConnection<Permit>>,
-    mut stopped: watch::Receiver<bool>,
-) {
-    let open = ConnectionCounter::default();
-    let drain_timeout = api.member.config.request_timeout();
-    loop {
-        let (endpoint, stream, slot) = tokio::select! {
-            Some(handed) = connections.recv() => handed,
-            _ = stopped.wait_for(|stop| *stop) => break,
-        };
-        let api = Arc::clone(&api);
-        let stopped = stopped.clone();
-        let guard = open.clone();
-        tokio::task::spawn_local(async move {
-            listen::serve(api, endpoint, stream, stopped).await;
-            drop((guard, slot));
-        });
-    }
-    let deadline = Instant::now() + drain_timeout + THREADS_TIMEOUT;
-    while open.count() > 0 && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll, Waker};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use etched_api::kept_state::KeptState;
 use etched_datadir::error::StartError;
 use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::repair::evidence::damage::{Damage, DamageKind, DataFault};
@@ -21,8 +21,7 @@ use etched_wal::disk::{Disk, RealDisk};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::kept_state::KeptState;
-use super::{ExtraConfig, RunningMember, join, start_on, until_stopping};
+use super::{ExtraConfig, RunningMember, join, run_blocking, start_on, until_stopping};
 use crate::listen::Ports;
 use crate::{chosen_ports, repair};
 
@@ -99,11 +98,7 @@ impl<F: Fn(Progress<'_>)> Process<F> {
         let config = self.config.clone();
         let secret = self.extras.join_secret.clone();
         let run = Supervisor::new(&self, RealDisk, config, secret, self.has_panicked).run();
-        let Poll::Ready(exit) =
-            Box::pin(run).as_mut().poll(&mut Context::from_waker(Waker::noop()))
-        else {
-            unreachable!("the futures of this host block until they are ready");
-        };
+        let exit = run_blocking(run);
         self.ports.release();
         exit
     }

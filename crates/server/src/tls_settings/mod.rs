@@ -7,6 +7,7 @@ use std::io;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use etched_api::connection::Service;
 use etched_api::http::PortKind;
 use etched_api::state::Certificates;
 use etched_datadir::error::StartError;
@@ -14,7 +15,6 @@ use etched_member::peers::local_address::local_address;
 use etched_member::state::config::Config;
 use etched_transport::{ClientTls, Dialer};
 
-use crate::service::Service;
 use etched_net::tls_accept::{TlsAcceptor, warn_unsupported_suites};
 use side::PortTls;
 

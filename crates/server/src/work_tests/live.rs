@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Once};
 
 use bytes::Bytes;
+use etched_api::connection::Service;
 use etched_api::state::Api;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -14,7 +15,6 @@ use tokio::task::{LocalSet, yield_now};
 use super::client::Client;
 use super::member::Member;
 use crate::listen::{self, AcceptedStream, ListenEndpoint};
-use crate::service::Service;
 
 /// Maximum number of turns for a call. A call that is still pending then, such as a watch, is cancelled.
 const TURNS: usize = 60;

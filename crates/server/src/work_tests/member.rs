@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etched_api::connection::Service;
 use etched_api::state::Api;
 use etched_apply::raft_request::{self, RequestKind};
 use etched_authentication::TokenProvider;
@@ -31,7 +32,6 @@ use super::account::{Account, charge};
 use super::client::Client;
 use super::disk::CountedDisk;
 use crate::listen::{self, AcceptedStream, ListenEndpoint};
-use crate::service::Service;
 
 /// Entries that [`Member::load`] replicates as one batch.
 const LOAD_BATCH: usize = 1000;

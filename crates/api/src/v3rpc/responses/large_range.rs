@@ -16,11 +16,12 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use etched_mvcc::{LargeRange, Window};
 use etched_proto::raw::{RawRangeResponse, Wire};
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::chunked::{self, Sender};

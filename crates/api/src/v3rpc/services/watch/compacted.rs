@@ -4,7 +4,7 @@
 //! that delay keeps them from spinning. The other responses of the stream do not wait.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use etched_watch::Stream;
 use tokio::task::JoinHandle;
@@ -20,13 +20,13 @@ impl CompactedTimer {
         Self(None)
     }
 
-    /// Called after a watcher was created.
-    pub(super) fn start_if_needed(&mut self, stream: &Arc<Stream>) {
+    /// Called after a watcher was created. `now` is the member's clock.
+    pub(super) fn start_if_needed(&mut self, stream: &Arc<Stream>, now: Duration) {
         // The task runs on this thread, so one that has not finished will report the new watcher too.
         if self.0.as_ref().is_none_or(JoinHandle::is_finished) && stream.has_unreported() {
             let stream = Arc::downgrade(stream);
             self.0 = Some(tokio::task::spawn_local(async move {
-                tokio::time::sleep(until_next_period()).await;
+                tokio::time::sleep(until_next_period(now)).await;
                 if let Some(stream) = stream.upgrade() {
                     stream.report_compacted();
                 }
@@ -37,7 +37,6 @@ impl CompactedTimer {
 
 /// All streams share the periods, so a client gains nothing by opening a new stream, and a single watch waits half a
 /// period on average.
-fn until_next_period() -> Duration {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+fn until_next_period(now: Duration) -> Duration {
     Duration::from_millis((PERIOD_MILLIS - now.subsec_millis() % PERIOD_MILLIS).into())
 }

@@ -146,7 +146,7 @@ async fn handle_requests(
                         stream.refuse(&watch_refusal(refused));
                     }
                 }
-                compacted.start_if_needed(&stream);
+                compacted.start_if_needed(&stream, api.member.now());
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 stream.cancel(cancel.watch_id);

@@ -5,12 +5,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etched_api::state::HeldKeys;
 use etched_authentication::KeptTokens;
 use etched_member::lifecycle::Transition;
+use etched_member::state::clock;
 use etched_member::state::member::MemberState;
 
-pub(crate) struct KeptState {
+use crate::state::HeldKeys;
+
+pub struct KeptState {
     tokens: KeptTokens,
     /// The keys of failed Lock and Campaign calls that have not been deleted yet.
     held_keys: Arc<HeldKeys>,
@@ -24,16 +26,16 @@ pub(crate) struct KeptState {
 
 impl KeptState {
     /// Takes the state of a member whose threads have ended.
-    pub(super) fn take(member: &MemberState, held_keys: Arc<HeldKeys>) -> Self {
+    pub fn take(member: &MemberState, held_keys: Arc<HeldKeys>) -> Self {
         let tokens = member.auth.take_tokens();
         let is_published = member.lifecycle.is_published();
-        Self { tokens, held_keys, is_published, taken_at: Instant::now(), uptime: member.now() }
+        Self { tokens, held_keys, is_published, taken_at: clock::now(), uptime: member.now() }
     }
 
     /// Gives the state to a member that has replayed its log, and whose raft thread does not run yet. Returns the keys
     /// for its services.
-    pub(super) fn restore(self, member: &MemberState) -> Arc<HeldKeys> {
-        let later = (self.uptime + self.taken_at.elapsed()).saturating_sub(member.now());
+    pub fn restore(self, member: &MemberState) -> Arc<HeldKeys> {
+        let later = (self.uptime + clock::since(self.taken_at)).saturating_sub(member.now());
         member.auth.restore_tokens(self.tokens, later);
         if self.is_published {
             member.lifecycle.advance(Transition::Published);

@@ -1,0 +1,409 @@
+//! Serves one connection over any byte stream. The server passes sockets, and the simulation passes pipes.
+//!
+//! On a port for all protocols, the first bytes decide, as in etcd: the HTTP/2 preface is gRPC, and everything else is
+//! HTTP/1. With TLS, HTTP/2 has both gRPC and HTTP, and the content type decides.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_member::lifecycle::StopReason;
+use etched_member::state::config::Config;
+use etched_member::state::member::MemberState;
+use etched_net::http2::{self, RequestBody};
+use etched_net::origin::CallerResolver;
+use etched_net::tls_accept::HANDSHAKE_RECORD;
+use etched_net::{gather_writes, grpc};
+use http::header::CONTENT_TYPE;
+use http::{Request, Version};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+
+use crate::http::half_close::{self, HalfCloseState};
+use crate::http::{
+    ConnectionSecurity, HEAD_BYTES_MAX, HttpRequestBody, PortKind, RequestContext, Upgraded,
+    WebSocketCall,
+};
+use crate::state::Api;
+use crate::v3rpc;
+
+/// Maximum number of headers in an HTTP/1 request. Each request reserves space for all of them.
+const HEADERS_MAX: usize = 4096;
+/// Timeout for reading the head of an HTTP/1 request.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
+/// Drain timeout for in-flight requests when the member's restart is waiting for them.
+const SHORT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The content type of gRPC requests contains this.
+const GRPC_TYPE: &[u8] = b"application/grpc";
+
+/// What an address serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Service {
+    /// gRPC and HTTP, told apart by the first bytes.
+    GrpcAndHttp,
+    /// gRPC only.
+    Grpc,
+    /// HTTP without gRPC.
+    Http(PortKind),
+}
+
+impl Service {
+    /// What the addresses for clients serve.
+    pub fn for_clients(config: &Config) -> Self {
+        if config.client_http.is_empty() { Self::GrpcAndHttp } else { Self::Grpc }
+    }
+}
+
+/// Why a connection has failed.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// What is known about a connection before its first request.
+pub struct Connection {
+    service: Service,
+    info: v3rpc::ConnectionRef,
+    /// Whether it uses TLS.
+    secure: bool,
+    /// The common name in the client's certificate, if client certificates are required. It is used as the user name.
+    common_name: Option<String>,
+    half_close: HalfCloseState,
+    upgraded: Upgraded,
+}
+
+impl Connection {
+    /// A connection without TLS. Unix sockets have no addresses. `stop` becomes true when the server stops.
+    pub fn new(
+        api: &Api,
+        service: Service,
+        local: Option<SocketAddr>,
+        remote: Option<SocketAddr>,
+        stop: watch::Receiver<bool>,
+    ) -> Self {
+        let is_client = service != Service::Http(PortKind::Peer);
+        let info = Rc::new(v3rpc::ConnectionInfo {
+            local,
+            remote,
+            requests: api.clients.counters_for(remote.map(|remote| remote.ip())),
+            origins: CallerResolver::default(),
+            redirects: v3rpc::Redirects::default(),
+            stop,
+            drain_guard: is_client.then(|| api.draining.subscribe()).into(),
+        });
+        Self {
+            service,
+            info,
+            secure: false,
+            common_name: None,
+            half_close: HalfCloseState::default(),
+            upgraded: Upgraded::default(),
+        }
+    }
+
+    /// The same connection after its TLS handshake.
+    #[must_use]
+    pub fn with_tls(self, common_name: Option<String>) -> Self {
+        Self { secure: true, common_name, ..self }
+    }
+
+    /// The address of the client.
+    pub fn remote(&self) -> Option<SocketAddr> {
+        self.info.remote
+    }
+
+    /// Completes when the server stops.
+    pub fn stopped(&self) -> impl Future<Output = ()> + use<> {
+        wait_for_stop(self.info.stop.clone())
+    }
+
+    /// Whether it comes from another member.
+    pub fn is_peer(&self) -> bool {
+        self.service == Service::Http(PortKind::Peer)
+    }
+
+    /// Logs that the client uses TLS on an address without it. The client gets a response that is not TLS.
+    fn log_unexpected_tls(&self) {
+        let remote = self.remote().map(|remote| remote.to_string()).unwrap_or_default();
+        let endpoint = if self.is_peer() { "peer" } else { "client" };
+        tracing::warn!(
+            "remote-addr" = remote,
+            error = "the client began a TLS handshake on an address without TLS: it uses https where this is http",
+            "rejected connection on {endpoint} endpoint"
+        );
+    }
+}
+
+/// Serves one connection on this thread, until it ends or the server stops. `before_body` sees the head of each request
+/// that hyper serves, so that the caller can adjust the socket.
+pub async fn serve<S>(
+    api: Arc<Api>,
+    connection: Connection,
+    stream: S,
+    before_body: impl Fn(&mut Request<Incoming>, &S) + 'static,
+) -> Result<(), BoxError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + 'static,
+{
+    let stop = connection.info.stop.clone();
+    let stream = half_close::Reader::new(stream, connection.half_close.clone());
+    let socket = gather_writes::BufferedSocket::new(stream);
+    let begins_http2 = tokio::select! {
+        begins = socket.begins_with(http2::PREFACE) => begins?,
+        () = first_byte_timeout(connection.service) => return Ok(()),
+        () = wait_for_stop(stop.clone()) => return Ok(()),
+    };
+    if !connection.secure && socket.first_byte() == Some(HANDSHAKE_RECORD) {
+        connection.log_unexpected_tls();
+    }
+    let is_http2 = match connection.service {
+        // Requests of members go to the transport, which uses hyper's types.
+        Service::Http(PortKind::Peer) => false,
+        Service::Grpc => true,
+        // Go's server supports HTTP/2 only over TLS.
+        Service::Http(_) if !connection.secure => false,
+        Service::GrpcAndHttp | Service::Http(_) => begins_http2,
+    };
+    if !is_http2 {
+        if api.member.raft.budgets.limit.is_some() && !connection.is_peer() {
+            socket.shorten_reads();
+        }
+        let handle = socket.handle();
+        let before_body = move |request: &mut Request<Incoming>| {
+            handle.with_stream(|reader| before_body(request, reader.stream()));
+        };
+        return Box::pin(serve_with_hyper(api, connection, socket, before_body, stop)).await;
+    }
+    let has_grpc = !matches!(connection.service, Service::Http(_));
+    if has_grpc && begins_http2 {
+        tokio::select! {
+            is_open = Box::pin(hold_handshake(&api.member, &socket)) => if !is_open? {
+                return Ok(());
+            },
+            () = wait_for_stop(stop.clone()) => return Ok(()),
+        }
+    }
+    let handler = Arc::clone(&api);
+    let remote = connection.remote();
+    let info = Rc::clone(&connection.info);
+    let config = &api.member.config;
+    let keepalive = config.keepalive_interval.map(|interval| (interval, config.keepalive_timeout));
+    let settings = http2::Settings {
+        max_streams: config.max_concurrent_streams,
+        keepalive,
+        memory_limit: api.member.raft.budgets.limit,
+    };
+    let response = move |request| handle_http2(Arc::clone(&handler), &connection, request);
+    let mut connection = http2::Connection::new(socket.handle(), remote, settings, response);
+    tokio::select! {
+        result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
+        () = wait_for_stop(stop.clone()) => {}
+        () = info.redirects.until_closing(&api.member), if has_grpc => {}
+    }
+    connection.graceful_shutdown();
+    // Until the server stops, open streams such as a snapshot may take any time.
+    tokio::select! {
+        result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
+        () = wait_for_stop(stop) => {}
+    }
+    let rest = gather_writes::run_buffered(&socket, Pin::new(&mut connection));
+    tokio::time::timeout(drain_timeout(&api, false), rest).await.unwrap_or(Ok(()))
+}
+
+/// Delays the HTTP/2 handshake while gRPC clients should use other members, as etcd does before it has joined. A client
+/// that sends a request anyway has chosen this member, and is served. Returns false if the client disconnected.
+async fn hold_handshake<S: AsyncRead + Unpin>(
+    member: &MemberState,
+    socket: &gather_writes::BufferedSocket<S>,
+) -> io::Result<bool> {
+    let is_usable = async {
+        member.lifecycle.visible().await;
+        v3rpc::Redirects::delay_handshake(member).await;
+    };
+    tokio::select! {
+        biased;
+        () = is_usable => Ok(true),
+        has_request = http2::first_request(socket) => has_request,
+    }
+}
+
+/// On an address for HTTP only, the first byte of a client has the same timeout as the headers of a request.
+async fn first_byte_timeout(service: Service) {
+    match service {
+        Service::Http(_) => tokio::time::sleep(HEAD_TIMEOUT).await,
+        Service::GrpcAndHttp | Service::Grpc => std::future::pending().await,
+    }
+}
+
+/// Serves HTTP/1, and the connections of other members.
+async fn serve_with_hyper<S>(
+    api: Arc<Api>,
+    connection: Connection,
+    socket: gather_writes::BufferedSocket<S>,
+    before_body: impl Fn(&mut Request<Incoming>) + 'static,
+    stop: watch::Receiver<bool>,
+) -> Result<(), BoxError>
+where
+    S: AsyncRead + AsyncWrite + Unpin + 'static,
+{
+    let ending = Arc::clone(&api);
+    let is_peer = connection.is_peer();
+    let builder = builder(&api.member.config, &connection);
+    let upgraded = connection.upgraded.clone();
+    let response = service_fn(move |mut request: Request<Incoming>| {
+        before_body(&mut request);
+        let answering =
+            handle_http(Arc::clone(&api), &connection, request.map(HttpRequestBody::Hyper));
+        async { Ok::<_, std::convert::Infallible>(answering.await) }
+    });
+    let connection = builder.serve_connection(TokioIo::new(socket.handle()), response);
+    let mut connection = pin!(connection);
+    tokio::select! {
+        result = gather_writes::run_buffered(&socket, connection.as_mut()) => {
+            return match upgraded.take() {
+                Some(call) if result.is_ok() => {
+                    let serving = serve_websocket(&ending, call, &socket, stop);
+                    Box::pin(serving).await
+                }
+                _ => result,
+            };
+        }
+        () = wait_for_stop(stop.clone()) => connection.as_mut().graceful_shutdown(),
+    }
+    let rest = gather_writes::run_buffered(&socket, connection);
+    match tokio::time::timeout(drain_timeout(&ending, is_peer), rest).await {
+        Ok(result) => result,
+        Err(_) => Ok(()),
+    }
+}
+
+/// Returns how long in-flight requests may run when the server stops. As in etcd, client requests get the usual
+/// timeout. Peer requests get a short one. So do all requests when the member restarts on a snapshot, because no client
+/// is served until the restart.
+fn drain_timeout(api: &Api, is_peer: bool) -> Duration {
+    match is_peer || api.member.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot) {
+        true => SHORT_DRAIN_TIMEOUT,
+        false => api.member.config.request_timeout(),
+    }
+}
+
+/// Serves a connection that has become a WebSocket. Its streams end when the server stops.
+async fn serve_websocket<S>(
+    api: &Api,
+    call: WebSocketCall,
+    socket: &gather_writes::BufferedSocket<S>,
+    stop: watch::Receiver<bool>,
+) -> Result<(), BoxError>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let late = async {
+        wait_for_stop(stop).await;
+        tokio::time::sleep(drain_timeout(api, false)).await;
+    };
+    let serving = pin!(call.serve(socket.handle()));
+    tokio::select! {
+        result = gather_writes::run_buffered::<_, _, io::Error>(socket, serving) => Ok(result?),
+        () = late => Ok(()),
+    }
+}
+
+async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
+    // An error means that the server has stopped already.
+    let _ = stop.wait_for(|stop| *stop).await;
+}
+
+fn builder(config: &Config, connection: &Connection) -> auto::Builder<LocalExecutor> {
+    let mut builder = auto::Builder::new(LocalExecutor);
+    if !(connection.is_peer() && connection.secure) {
+        builder = builder.http1_only();
+    }
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        // Match Go's header case, which some clients expect.
+        .title_case_headers(true)
+        .max_headers(HEADERS_MAX)
+        .max_buf_size(HEAD_BYTES_MAX);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .max_concurrent_streams(config.max_concurrent_streams);
+    builder
+}
+
+/// Handles an HTTP/2 request.
+fn handle_http2(
+    api: Arc<Api>,
+    connection: &Connection,
+    request: Request<RequestBody>,
+) -> v3rpc::ResponseFuture {
+    if !is_grpc(connection, &request) {
+        return handle_http(api, connection, request.map(HttpRequestBody::Http2));
+    }
+    let name = connection.common_name.as_deref();
+    let info = Rc::clone(&connection.info);
+    let needs_host = !(connection.secure && matches!(connection.service, Service::GrpcAndHttp));
+    v3rpc::serve(api, info, name, needs_host, None, request.map(grpc::GrpcRequestBody::Connection))
+}
+
+fn handle_http(
+    api: Arc<Api>,
+    connection: &Connection,
+    request: Request<HttpRequestBody>,
+) -> v3rpc::ResponseFuture {
+    let port = match connection.service {
+        Service::Http(port) => port,
+        Service::GrpcAndHttp | Service::Grpc => PortKind::Client,
+    };
+    let security = match &connection.common_name {
+        _ if !connection.secure => ConnectionSecurity::Plain,
+        Some(name) if !name.is_empty() => ConnectionSecurity::TlsWithCommonName,
+        _ => ConnectionSecurity::Tls,
+    };
+    let context = RequestContext {
+        port,
+        security,
+        remote: connection.remote(),
+        pending_response: (request.version() != Version::HTTP_2)
+            .then(|| connection.half_close.begin()),
+        upgraded: connection.upgraded.clone(),
+    };
+    Box::pin(crate::http::serve(api, Rc::clone(&connection.info), context, request))
+}
+
+fn is_grpc<B>(connection: &Connection, request: &Request<B>) -> bool {
+    match connection.service {
+        Service::Http(_) => false,
+        Service::Grpc => true,
+        // With TLS, one HTTP/2 server handles both gRPC and HTTP, and distinguishes them by content type, as etcd does.
+        Service::GrpcAndHttp if connection.secure => {
+            let content_type = request.headers().get(CONTENT_TYPE);
+            let bytes = content_type.map(http::HeaderValue::as_bytes).unwrap_or_default();
+            bytes.windows(GRPC_TYPE.len()).any(|window| window == GRPC_TYPE)
+        }
+        Service::GrpcAndHttp => true,
+    }
+}
+
+/// Runs hyper's tasks on the connection's own thread.
+#[derive(Clone, Copy)]
+struct LocalExecutor;
+
+impl<F> hyper::rt::Executor<F> for LocalExecutor
+where
+    F: Future + 'static,
+{
+    fn execute(&self, future: F) {
+        tokio::task::spawn_local(async move {
+            future.await;
+        });
+    }
+}

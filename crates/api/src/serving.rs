@@ -1,0 +1,87 @@
+//! Decides when a member begins to accept clients, and in which order it stops serving them. The server and the simulation
+//! both follow it.
+
+use std::time::Duration;
+
+use etched_member::cluster::publish;
+use etched_member::lifecycle::{Impairment, Phase, StopReason, Transition};
+use etched_member::peers::longest_connected;
+use etched_member::raft::interface::event::Event;
+use etched_member::state::clock;
+use etched_member::state::member::MemberState;
+use tokio::sync::watch;
+
+/// How long after startup a member waits for a quorum before it accepts clients. Scripts assume that an open port means
+/// a ready server.
+const QUORUM_WAIT: Duration = Duration::from_millis(1500);
+/// How long a stop waits for pending Lock calls. Every request timeout is longer, so callers still get their error.
+const LOCKS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Completes once the member is published. A member with data but no leader accepts clients a bit later, for requests
+/// that need no quorum; [`etched_member::start::visibility`] decides whether gRPC clients see it.
+pub async fn until_port_opens(member: &MemberState, is_restart: bool) {
+    let lifecycle = &member.lifecycle;
+    let may_serve_alone = is_restart && publish::may_serve_without_quorum(member);
+    lifecycle.wait_while_joining(QUORUM_WAIT).await;
+    if may_serve_alone {
+        lifecycle.advance(Transition::Set(Impairment::Unpublished, true));
+    }
+    lifecycle.wait_for(Phase::accepts_clients).await;
+    if lifecycle.is_published() {
+        // After a snapshot, raft has not heard from the leader yet. Calls that need one would fail permanently.
+        let has_leader = member.raft.until_leader_is_not(None);
+        let _ = tokio::time::timeout(member.config.request_timeout(), has_leader).await;
+    }
+}
+
+/// Hands over the leadership, sets `stop` for listeners and connections, and ends the watches. The connections drain
+/// afterwards. `locking` is [`Api::locking`](crate::state::Api::locking).
+///
+/// This waits only in `pause`, so a caller without a runtime may block there.
+pub async fn end_service(
+    member: &MemberState,
+    stop: &watch::Sender<bool>,
+    locking: &watch::Sender<()>,
+    pause: impl AsyncFn(Duration),
+) {
+    transfer_leadership(member, &pause).await;
+    let _ = stop.send(true);
+    wait_for_locks(member, locking, &pause).await;
+    member.hub.close();
+}
+
+/// If this member leads and there is another voter, hands over the leadership.
+async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration)) {
+    let reason = member.lifecycle.phase().stop_reason();
+    if !member.is_leader() || matches!(reason, Some(StopReason::Removed | StopReason::Snapshot)) {
+        return;
+    }
+    let Some(to) = longest_connected(member) else { return };
+    let deadline = clock::now() + member.config.request_timeout();
+    member.raft.send(Event::Resign(to));
+    while !member.is_following() {
+        // When all members stop together, no peer is left to take over.
+        if clock::now() >= deadline || longest_connected(member).is_none() {
+            tracing::warn!("leadership transfer failed");
+            return;
+        }
+        pause(member.config.heartbeat_interval / 10).await;
+    }
+}
+
+/// Most locks are held briefly, and clients do not retry a failed Lock. Elections last long, so Campaign calls do not
+/// delay a stop. This member accepts no new calls, so an Unlock can arrive only through another leader.
+async fn wait_for_locks(
+    member: &MemberState,
+    locking: &watch::Sender<()>,
+    pause: &impl AsyncFn(Duration),
+) {
+    let deadline = clock::now() + LOCKS_TIMEOUT;
+    while !locking.is_closed()
+        && member.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
+        && member.is_following()
+        && clock::now() < deadline
+    {
+        pause(member.config.heartbeat_interval / 10).await;
+    }
+}
