@@ -350,7 +350,7 @@ const OWNED: [(&str, &[&str]); 5] = [
             "etched-transport",
         ],
     ),
-    ("h2", &["etched-net", "etched-proxy", "etched-server"]),
+    ("h2", &["etched-net", "etched-proxy", "etched-server", "etched-sim"]),
     ("prometheus", &["etched-metrics"]),
 ];
 
@@ -363,6 +363,8 @@ const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
     (
         "etched-sim",
         &[
+            "etched-api",
+            "etched-system",
             "etched-mvcc",
             "etched-auth-store",
             "etched-bolt",

@@ -288,7 +288,7 @@ impl Checks {
 }
 
 /// The event of a record.
-fn event((revision, record): &(Revision, Record)) -> Event {
+pub(crate) fn event((revision, record): &(Revision, Record)) -> Event {
     let kv = KeyValue::decode(record.bytes.clone()).expect("a record is a KeyValue");
     if !record.tombstone {
         return Event { kv: Some(kv), ..Event::default() };

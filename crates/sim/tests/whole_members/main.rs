@@ -9,6 +9,7 @@
 //! At each index, all members must have changed the same. At every eighth index, and at the end, their whole states must
 //! be equal. `cargo xtask bugs` shows which bugs this finds.
 
+mod api;
 mod checks;
 mod clients;
 mod cluster;
@@ -16,9 +17,11 @@ mod failover;
 mod faults;
 mod full_volume;
 mod host;
+mod http1;
 mod links;
 mod membership;
 mod operator;
+mod pipe;
 mod plan;
 mod progress;
 mod repair;

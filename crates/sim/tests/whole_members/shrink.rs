@@ -47,21 +47,32 @@ fn kind_of(message: &str) -> String {
     text[..end].to_owned()
 }
 
-/// The fewest actions that still fail in the same way, as far as leaving some out can find them.
-pub(crate) fn shrink(seed: u64, mut actions: Vec<Action>, failure: &str) -> (Vec<Action>, String) {
+/// Shrinks the actions of a cluster.
+pub(crate) fn shrink(seed: u64, actions: Vec<Action>, failure: &str) -> (Vec<Action>, String) {
+    fewest(actions, failure, RUNS_MAX, |fewer| attempt(seed, fewer).err())
+}
+
+/// The fewest actions that still fail in the same way, as far as leaving some out can find them. `fails` runs some
+/// actions, and returns the message of their failure.
+pub(crate) fn fewest<A: Clone>(
+    mut actions: Vec<A>,
+    failure: &str,
+    runs_max: usize,
+    fails: impl Fn(&[A]) -> Option<String>,
+) -> (Vec<A>, String) {
     let kind = kind_of(failure);
     let mut last = failure.to_owned();
     let mut part = actions.len().div_ceil(2);
     let mut runs = 0;
-    while part > 0 && runs < RUNS_MAX {
+    while part > 0 && runs < runs_max {
         let mut at = 0;
         let before = actions.len();
-        while at < actions.len() && runs < RUNS_MAX {
+        while at < actions.len() && runs < runs_max {
             let mut fewer = actions.clone();
             fewer.drain(at..(at + part).min(actions.len()));
             runs += 1;
-            match attempt(seed, &fewer) {
-                Err(message) if kind_of(&message) == kind => (actions, last) = (fewer, message),
+            match fails(&fewer) {
+                Some(message) if kind_of(&message) == kind => (actions, last) = (fewer, message),
                 _ => at += part,
             }
         }

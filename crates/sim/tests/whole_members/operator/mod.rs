@@ -5,15 +5,12 @@
 //! procedure, all members must serve the right data. `clients` checks every acknowledged write along the way.
 
 mod clients;
-mod network;
+pub(crate) mod network;
 mod procedures;
-mod process;
-mod site;
+pub(crate) mod process;
+pub(crate) mod site;
 
-use std::time::Duration;
-
-use etched_member::network_thread::deadlines;
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::LocalSet;
 
 use crate::cluster::with_clock;
 use procedures::{PROCEDURES, perform};
@@ -24,12 +21,6 @@ const FIXED_SEEDS: u64 = 2 * PROCEDURES.len() as u64;
 
 fn run(seed: u64) {
     let script = async {
-        // All members share the timer of this thread, and a killed one may have armed it.
-        spawn_local(async {
-            while tokio::time::timeout(Duration::from_millis(100), deadlines::run()).await.is_err()
-            {
-            }
-        });
         let mut site = Site::new(seed).await;
         let first = PROCEDURES[(seed / 2) as usize % PROCEDURES.len()];
         for procedure in [first, site.rng.pick(&PROCEDURES)] {

@@ -1,9 +1,10 @@
 //! The network between machines. Unlike `links`, it finds a process by its URL, because ids change and can repeat.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -32,30 +33,59 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
+use crate::http1;
+use crate::pipe::{Port, Route};
 use crate::snapshots::{self, Body};
 
 /// What listens at a peer URL.
 #[derive(Clone)]
-pub(super) enum Listener {
+pub(crate) enum Listener {
     Standby(Arc<StandbyEndpoints>),
     Member(Rc<Peer>),
 }
 
 /// One run of a member.
-pub(super) struct Peer {
-    pub(super) state: Arc<MemberState>,
-    pub(super) disk: SimDisk,
-    pub(super) streams: Streams,
+pub(crate) struct Peer {
+    pub(crate) state: Arc<MemberState>,
+    pub(crate) disk: SimDisk,
+    pub(crate) streams: Streams,
+    /// Set if the member runs the API, which then serves the HTTP requests of its peers.
+    pub(crate) port: Option<Rc<Port>>,
+    /// Woken when a raft message arrives.
+    pub(crate) waker: RefCell<Option<Waker>>,
+}
+
+impl Peer {
+    pub(crate) fn new(state: Arc<MemberState>, disk: SimDisk, streams: Streams) -> Self {
+        Self { state, disk, streams, port: None, waker: RefCell::default() }
+    }
+
+    fn url(&self) -> &str {
+        &self.state.config.advertise_peer_urls[0]
+    }
+
+    fn receive(&self, message: Message) {
+        // A full inbox loses the message.
+        let _ = peers::receive(&self.state, message);
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
 }
 
 /// The messages that a member has sent, and its connections: the URL of each peer, and since when.
 #[derive(Clone, Default)]
-pub(super) struct Streams {
+pub(crate) struct Streams {
     sent: Arc<Mutex<Vec<Sent>>>,
     open: Arc<Mutex<BTreeMap<u64, (String, Instant)>>>,
 }
 
 type Sent = (Message, Option<Arc<View>>);
+
+impl Streams {
+    /// The ids of the peers with an open stream.
+    pub(crate) fn connected(&self) -> BTreeSet<u64> {
+        self.open.lock().keys().copied().collect()
+    }
+}
 
 impl Network for Streams {
     fn send(&self, messages: Vec<Message>) {
@@ -72,11 +102,20 @@ impl Network for Streams {
     }
 }
 
-type Call = (String, Request<Bytes>, oneshot::Sender<Response<Bytes>>);
+/// An HTTP request between two peer URLs.
+struct Call {
+    from: String,
+    to: String,
+    request: Request<Bytes>,
+    caller: oneshot::Sender<Response<Bytes>>,
+}
 
 /// Sends HTTP requests into the network.
 #[derive(Clone)]
-pub(super) struct Dialer(mpsc::UnboundedSender<Call>);
+pub(crate) struct Dialer {
+    from: String,
+    calls: mpsc::UnboundedSender<Call>,
+}
 
 impl PeerHttp for Dialer {
     fn request<'a>(
@@ -86,8 +125,9 @@ impl PeerHttp for Dialer {
         _: bool,
         wait: Duration,
     ) -> ResponseFuture<'a, Bytes> {
-        let (sender, response) = oneshot::channel();
-        let _ = self.0.send((url.to_owned(), request, sender));
+        let (caller, response) = oneshot::channel();
+        let _ =
+            self.calls.send(Call { from: self.from.clone(), to: url.to_owned(), request, caller });
         Box::pin(async move {
             timeout(wait, response)
                 .await
@@ -116,21 +156,24 @@ impl PeerHttp for Dialer {
     }
 }
 
-pub(super) struct Wires {
+pub(crate) struct Wires {
     listeners: RefCell<BTreeMap<String, Listener>>,
     /// The one-way latency.
     delay: Duration,
-    pub(super) dialer: Dialer,
-    pub(super) began: Instant,
+    /// Until when nothing passes from the first URL to the second one.
+    cuts: RefCell<BTreeMap<(String, String), Instant>>,
+    calls: mpsc::UnboundedSender<Call>,
+    pub(crate) began: Instant,
 }
 
 impl Wires {
-    pub(super) fn new(delay: Duration) -> Rc<Self> {
+    pub(crate) fn new(delay: Duration) -> Rc<Self> {
         let (sender, mut calls) = mpsc::unbounded_channel();
         let wires = Rc::new(Self {
             listeners: RefCell::default(),
             delay,
-            dialer: Dialer(sender),
+            cuts: RefCell::default(),
+            calls: sender,
             began: clock::now(),
         });
         let network = Rc::clone(&wires);
@@ -142,35 +185,56 @@ impl Wires {
         wires
     }
 
-    pub(super) fn listen(&self, url: &str, listener: Listener) {
+    /// The dialer of the member with this peer URL.
+    pub(crate) fn dialer(&self, from: &str) -> Dialer {
+        Dialer { from: from.to_owned(), calls: self.calls.clone() }
+    }
+
+    /// Loses everything that `from` sends to `to` during `time`.
+    pub(crate) fn cut(&self, from: &str, to: &str, time: Duration) {
+        let mut cuts = self.cuts.borrow_mut();
+        let until = cuts.entry((from.to_owned(), to.to_owned())).or_insert_with(clock::now);
+        *until = (*until).max(clock::now() + time);
+    }
+
+    fn is_cut(&self, from: &str, to: &str) -> bool {
+        let cuts = self.cuts.borrow();
+        cuts.get(&(from.to_owned(), to.to_owned())).is_some_and(|until| clock::now() < *until)
+    }
+
+    pub(crate) fn listen(&self, url: &str, listener: Listener) {
         self.listeners.borrow_mut().insert(url.to_owned(), listener);
     }
 
     /// Closes the port and all connections of a process.
-    pub(super) fn close(&self, url: &str) {
+    pub(crate) fn close(&self, url: &str) {
         self.listeners.borrow_mut().remove(url);
         for peer in self.members() {
             peer.streams.open.lock().retain(|_, (at, _)| at != url);
         }
     }
 
-    pub(super) fn member_at(&self, url: &str) -> Option<Rc<Peer>> {
+    pub(crate) fn member_at(&self, url: &str) -> Option<Rc<Peer>> {
         match self.listeners.borrow().get(url)? {
             Listener::Member(peer) => Some(Rc::clone(peer)),
             Listener::Standby(_) => None,
         }
     }
 
-    pub(super) fn members(&self) -> Vec<Rc<Peer>> {
+    pub(crate) fn members(&self) -> Vec<Rc<Peer>> {
         self.listeners.borrow().keys().filter_map(|url| self.member_at(url)).collect()
     }
 
     /// Opens the streams that a member lacks, with the checks of the transport.
-    pub(super) fn dial(&self, from: &Peer) {
+    pub(crate) fn dial(&self, from: &Peer) {
         let own = &from.state;
         let own_url = &from.state.config.advertise_peer_urls[0];
         for member in own.members().into_iter().filter(|member| member.id != own.member_id) {
-            let to = match self.listeners.borrow().get(&member.peer_urls[0]) {
+            let url = &member.peer_urls[0];
+            if self.is_cut(own_url, url) || self.is_cut(url, own_url) {
+                continue;
+            }
+            let to = match self.listeners.borrow().get(url) {
                 Some(Listener::Member(to)) if to.state.cluster_id == own.cluster_id => {
                     Rc::clone(to)
                 }
@@ -206,7 +270,7 @@ impl Wires {
     }
 
     /// Carries the raft messages that a member has sent.
-    pub(super) fn carry(self: &Rc<Self>, from: &Peer) {
+    pub(crate) fn carry(self: &Rc<Self>, from: &Peer) {
         let url_of = |id| from.streams.open.lock().get(&id).map(|(url, _)| url.clone());
         let addressed = from
             .streams
@@ -214,7 +278,8 @@ impl Wires {
             .lock()
             .drain(..)
             .map(|(message, view)| {
-                let to = url_of(message.to()).and_then(|url| self.member_at(&url));
+                let url = url_of(message.to()).filter(|url| !self.is_cut(from.url(), url));
+                let to = url.and_then(|url| self.member_at(&url));
                 (
                     to.as_ref().map(Rc::downgrade),
                     message,
@@ -245,21 +310,35 @@ impl Wires {
                     sender.raft.send(Event::SnapshotSent(message.to(), to.is_some()));
                 }
                 match to {
-                    Some(to) => drop(peers::receive(&to.state, message)),
+                    Some(to) => to.receive(message),
                     None => sender.raft.send(Event::Unreachable(message.to())),
                 }
             }
         });
     }
 
-    async fn call(self: Rc<Self>, (url, request, caller): Call) -> Option<()> {
+    async fn call(self: Rc<Self>, call: Call) -> Option<()> {
+        let Call { from, to, request, mut caller } = call;
         sleep(self.delay).await;
-        let listener = self.listeners.borrow().get(&url)?.clone();
+        if self.is_cut(&from, &to) || self.is_cut(&to, &from) {
+            caller.closed().await;
+            return None;
+        }
+        let listener = self.listeners.borrow().get(&to)?.clone();
         let response = match listener {
             Listener::Standby(pages) if request.uri() == STATUS => {
                 Response::new(pages.status().into())
             }
             Listener::Standby(_) => return None,
+            Listener::Member(peer) if peer.port.is_some() => {
+                let route = Route { latency: Duration::ZERO, buffer_bytes: usize::MAX };
+                let socket = peer.port.as_ref()?.connect(route)?;
+                drop(peer);
+                tokio::select! {
+                    response = http1::exchange(socket, request, false) => response?,
+                    () = caller.closed() => return None,
+                }
+            }
             Listener::Member(peer) => {
                 let member = Arc::clone(&peer.state);
                 let alive = Rc::downgrade(&peer);
@@ -268,6 +347,9 @@ impl Wires {
             }
         };
         sleep(self.delay).await;
+        if self.is_cut(&to, &from) {
+            caller.closed().await;
+        }
         caller.send(response).ok()
     }
 }

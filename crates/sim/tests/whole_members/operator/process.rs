@@ -40,14 +40,15 @@ use crate::snapshots;
 /// The time between two turns of a member's threads.
 const STEP: Duration = Duration::from_millis(25);
 
-pub(super) struct Process {
-    pub(super) config: Config,
-    pub(super) disk: SimDisk,
-    pub(super) wires: Rc<Wires>,
-    pub(super) client: PeerClient,
-    pub(super) seed: u64,
+pub(crate) struct Process {
+    pub(crate) config: Config,
+    pub(crate) budgets: etched_system::Budgets,
+    pub(crate) disk: SimDisk,
+    pub(crate) wires: Rc<Wires>,
+    pub(crate) client: PeerClient,
+    pub(crate) seed: u64,
     /// True asks for a clean stop.
-    pub(super) stop: watch::Receiver<bool>,
+    pub(crate) stop: watch::Receiver<bool>,
 }
 
 impl StandbyHost for Process {
@@ -113,6 +114,7 @@ impl Host for Process {
             links: NetworkSetup::Other(Box::new(streams.clone())),
             unix_time,
             seed: Some(self.seed),
+            budgets: self.budgets,
             ..bootstrap::Environment::new(client.clone(), 1)
         };
         let tokens = TokenProvider::new(&config.auth).expect("simple tokens");
@@ -167,7 +169,7 @@ impl Host for Process {
 }
 
 impl Process {
-    pub(super) async fn live(mut self) {
+    pub(crate) async fn live(mut self) {
         while !self.should_stop() {
             let disk = self.disk.clone();
             let config = self.config.clone();
@@ -191,7 +193,7 @@ impl Process {
     }
 
     /// Closes the port and the files.
-    fn close(&self) {
+    pub(crate) fn close(&self) {
         self.wires.close(self.url());
         self.disk.restart(Loss::Process);
     }
@@ -203,7 +205,7 @@ impl Process {
         network_thread::enter::enter(&local, &state, 0);
         local.spawn_local(leases::pulse::run(Arc::clone(&state), 0));
         tasks::spawn(&local, &state, self.disk.clone(), &self.stop);
-        let peer = Rc::new(Peer { state, disk: self.disk.clone(), streams });
+        let peer = Rc::new(Peer::new(state, self.disk.clone(), streams));
         self.wires.listen(self.url(), Listener::Member(Rc::clone(&peer)));
         for step in 0_u64.. {
             local.run_until(sleep(STEP)).await;

@@ -44,7 +44,7 @@ pub(super) struct Site {
     wires: Rc<Wires>,
 }
 
-pub(super) fn initial(at: usize) -> InitialMember {
+pub(crate) fn initial(at: usize) -> InitialMember {
     InitialMember {
         name: format!("m{at}"),
         peer_urls: vec![format!("http://127.0.0.1:{}", at + 1)],
@@ -97,9 +97,10 @@ impl Site {
         let (stop, stopped) = watch::channel(false);
         let process = Process {
             config: machine.config.clone(),
+            budgets: etched_system::Budgets::default(),
             disk: machine.disk.clone(),
             wires: Rc::clone(&self.wires),
-            client: PeerClient::new(self.wires.dialer.clone()),
+            client: PeerClient::new(self.wires.dialer(&machine.config.advertise_peer_urls[0])),
             seed: self.rng.next_u64(),
             stop: stopped,
         };

@@ -1,0 +1,196 @@
+//! gRPC over HTTP/2: a channel that reconnects to one endpoint, and the streams of calls.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{Ping, Reason, RecvStream, SendStream};
+use http::{HeaderMap, Request};
+use prost::Message;
+use tokio::sync::Notify;
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tonic::{Code, Status};
+
+use super::super::world::World;
+use super::Place;
+use crate::pipe::{Link, Route, Socket};
+
+/// The message of a call that the server has not begun. gRPC repeats such a call.
+pub(super) const REFUSED: &str = "the stream was refused";
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+
+/// A connection whose handshake is complete.
+#[derive(Clone)]
+pub(super) struct Ready {
+    sender: SendRequest<Bytes>,
+    pub(super) link: Link,
+    pub(super) place: Place,
+}
+
+#[derive(Default)]
+pub(super) struct Channel {
+    pub(super) ready: RefCell<Option<Ready>>,
+    /// Notified when the connection takes no more calls.
+    retired: Notify,
+}
+
+impl Channel {
+    /// Keeps the channel connected, and notifies `changed` of each new connection.
+    pub(super) async fn maintain(
+        &self,
+        world: &World,
+        machine: usize,
+        route: Route,
+        window: u32,
+        changed: &Notify,
+    ) {
+        loop {
+            let place = Place { machine, process: world.machines[machine].exits.get() };
+            match world.machines[machine].port.connect(route) {
+                Some(socket) => _ = self.serve(socket, place, window, changed).await,
+                None => sleep(RECONNECT_DELAY).await,
+            }
+            self.ready.take();
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    async fn serve(
+        &self,
+        socket: Socket,
+        place: Place,
+        window: u32,
+        changed: &Notify,
+    ) -> Result<(), h2::Error> {
+        let link = socket.link.clone();
+        let mut builder = h2::client::Builder::new();
+        builder.initial_window_size(window).initial_connection_window_size(16 << 20);
+        let (sender, mut connection) = builder.handshake(socket).await?;
+        let mut pings = connection.ping_pong().expect("a new connection");
+        // Open streams keep a retired connection running.
+        let connection = spawn_local(connection);
+        // Like grpc-go, use a connection only after the server has answered.
+        pings.ping(Ping::opaque()).await?;
+        self.ready.replace(Some(Ready { sender, link, place }));
+        changed.notify_waiters();
+        tokio::select! {
+            _ = connection => {}
+            () = self.retired.notified() => {}
+        }
+        Ok(())
+    }
+
+    /// Begins a call. Returns None if there is no connection, or if it has received GOAWAY.
+    pub(super) fn open(&self, method: &str, headers: HeaderMap) -> Option<Stream> {
+        let Ready { mut sender, place, .. } = self.ready.borrow().clone()?;
+        let request = Request::post(format!("http://localhost/{method}")).body(());
+        let mut request = request.expect("a valid request");
+        *request.headers_mut() = headers;
+        let Ok((response, requests)) = sender.send_request(request, false) else {
+            self.ready.take();
+            self.retired.notify_waiters();
+            return None;
+        };
+        Some(Stream { place, requests, response, body: None, received: BytesMut::new() })
+    }
+}
+
+/// A call in progress. Dropping it cancels the call.
+pub(crate) struct Stream {
+    pub(crate) place: Place,
+    requests: SendStream<Bytes>,
+    response: ResponseFuture,
+    body: Option<RecvStream>,
+    received: BytesMut,
+}
+
+impl Stream {
+    /// A failure shows in the next response.
+    pub(crate) fn send(&mut self, message: &impl Message, is_last: bool) {
+        let mut framed = BytesMut::new();
+        framed.put_u8(0);
+        framed.put_u32(message.encoded_len() as u32);
+        message.encode(&mut framed).expect("the buffer grows");
+        let _ = self.requests.send_data(framed.freeze(), is_last);
+    }
+
+    pub(crate) fn half_close(&mut self) {
+        let _ = self.requests.send_data(Bytes::new(), true);
+    }
+
+    /// The next message, or None after the last one. Cancel safe.
+    pub(crate) async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
+        let body = match &mut self.body {
+            Some(body) => body,
+            None => {
+                let (head, body) = (&mut self.response).await.map_err(before_head)?.into_parts();
+                if let Some(status) = Status::from_header_map(&head.headers) {
+                    return end(status);
+                }
+                self.body.insert(body)
+            }
+        };
+        loop {
+            let length = self.received.get(1..5).map(|mut length| length.get_u32() as usize);
+            if let Some(length) = length.filter(|length| self.received.len() >= 5 + length) {
+                let message = self.received.split_to(5 + length).freeze().slice(5..);
+                return Ok(Some(M::decode(message).expect("a well-formed response")));
+            }
+            let Some(data) = body.data().await.transpose().map_err(broken)? else { break };
+            let _ = body.flow_control().release_capacity(data.len());
+            self.received.extend_from_slice(&data);
+        }
+        let trailers = body.trailers().await.map_err(broken)?.expect("a response has trailers");
+        let status = Status::from_header_map(&trailers).expect("trailers have a status");
+        assert!(status.code() != Code::Ok || self.received.is_empty(), "a message is truncated");
+        end(status)
+    }
+
+    /// The only message of a response.
+    pub(super) async fn only<M: Message + Default>(mut self) -> Result<M, Status> {
+        let message = self.next().await?.expect("a successful call has a response");
+        assert!(self.next::<M>().await?.is_none(), "a call has two responses");
+        Ok(message)
+    }
+}
+
+fn end<M>(status: Status) -> Result<Option<M>, Status> {
+    if status.code() == Code::Ok { Ok(None) } else { Err(status) }
+}
+
+fn before_head(error: h2::Error) -> Status {
+    match error.reason() {
+        Some(Reason::REFUSED_STREAM) => Status::unavailable(REFUSED),
+        _ if error.is_go_away() && error.is_remote() => Status::unavailable(REFUSED),
+        _ => broken(error),
+    }
+}
+
+fn broken(error: h2::Error) -> Status {
+    Status::unavailable(format!("transport: {error}"))
+}
+
+/// The channels of a client, which take calls in turn.
+pub(super) struct Balancer {
+    pub(super) channels: Vec<Rc<Channel>>,
+    pub(super) changed: Rc<Notify>,
+    pub(super) next: std::cell::Cell<usize>,
+}
+
+impl Balancer {
+    /// Begins a call at the next channel that is ready. Waits if there is none.
+    pub(super) async fn open(&self, method: &str, headers: &HeaderMap) -> Stream {
+        loop {
+            for _ in &self.channels {
+                let at = self.next.replace(self.next.get() + 1) % self.channels.len();
+                if let Some(stream) = self.channels[at].open(method, headers.clone()) {
+                    return stream;
+                }
+            }
+            self.changed.notified().await;
+        }
+    }
+}

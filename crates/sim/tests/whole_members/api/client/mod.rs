@@ -1,0 +1,394 @@
+//! A client of the cluster. It chooses endpoints, logs in, repeats calls by the rules of Go's client, and gives up at
+//! deadlines or at random.
+//!
+//! The checks that apply to every call are here: a healthy cluster answers promptly, no call fails with an internal error,
+//! a member keeps the tokens that it has accepted, and an invalidated token has no effect.
+
+mod grpc;
+mod json;
+pub(super) mod rpc;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use etched_apply::error::Error;
+use etched_fuzz::Rng;
+use etched_proto::etcdserverpb as pb;
+use http::{HeaderMap, HeaderValue};
+use prost::Message;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::{Code, Status};
+
+use super::history::GUEST;
+use super::plan::{Auth, below, millis};
+use super::world::{Task, World};
+use crate::pipe::Route;
+pub(super) use grpc::Stream;
+use grpc::{Balancer, Channel, REFUSED};
+use rpc::Rpc;
+
+/// The users, other than the guest. Each has the role of the same name.
+pub(super) const ROOT: &str = "root";
+pub(super) const APP: &str = "app";
+pub(super) const PASSWORD: &str = "password";
+
+/// A healthy cluster answers within this time.
+const PROMPT: Duration = Duration::from_secs(5);
+const ATTEMPTS_MAX: usize = 100;
+const BACKOFF: Duration = Duration::from_millis(25);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Style {
+    Go,
+    /// A gRPC client that repeats a call only after a new login, or if its stream was refused.
+    Plain,
+    /// Opens a connection to the JSON gateway for each call.
+    Json,
+}
+
+/// A process of a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
+    pub(super) machine: usize,
+    pub(super) process: u64,
+}
+
+struct Token {
+    text: String,
+    /// How often the guest's password had been changed at the login.
+    password_changes: u64,
+    accepted_by: RefCell<BTreeSet<Place>>,
+}
+
+/// The result of a call, and how it came about.
+pub(super) struct Reply<M> {
+    pub(super) result: Result<M, Status>,
+    /// Where each attempt went.
+    pub(super) places: Vec<Place>,
+}
+
+pub(super) struct Client {
+    pub(super) world: Rc<World>,
+    pub(super) style: Style,
+    pub(super) user: &'static str,
+    pub(super) endpoints: Vec<usize>,
+    number: u64,
+    route: Route,
+    balancer: Balancer,
+    token: RefCell<Option<Rc<Token>>>,
+    deadline: Option<Duration>,
+    /// The percentage of calls that the client cancels after a few milliseconds.
+    impatience: u64,
+    requires_leader: bool,
+    half_closes: bool,
+    rng: RefCell<Rng>,
+    _connecting: Vec<Task>,
+}
+
+impl Client {
+    /// A client with random habits.
+    pub(super) fn any(world: &Rc<World>, user: &'static str, rng: &mut Rng) -> Rc<Self> {
+        let style = rng.pick(&[Style::Go, Style::Go, Style::Plain, Style::Json]);
+        Self::with_style(world, user, style, rng)
+    }
+
+    /// A client with random habits that can open streams.
+    pub(super) fn grpc(world: &Rc<World>, user: &'static str, rng: &mut Rng) -> Rc<Self> {
+        let style = rng.pick(&[Style::Go, Style::Go, Style::Plain]);
+        Self::with_style(world, user, style, rng)
+    }
+
+    /// A patient Go client with one endpoint.
+    pub(super) fn at(world: &Rc<World>, user: &'static str, machine: usize, rng: &mut Rng) -> Self {
+        Self::new(world, user, Style::Go, vec![machine], rng)
+    }
+
+    fn with_style(world: &Rc<World>, user: &'static str, style: Style, rng: &mut Rng) -> Rc<Self> {
+        let size = world.machines.len();
+        let first = rng.below(size);
+        let count = rng.pick(&[1, 2, size, size]).min(size);
+        let endpoints = (first..first + count).map(|number| number % size).collect();
+        Rc::new(Self {
+            deadline: rng.pick(&[None, Some(Duration::from_millis(700)), Some(PROMPT)]),
+            impatience: rng.pick(&[0, 0, 5, 25]),
+            requires_leader: rng.chance(30),
+            half_closes: style == Style::Json && rng.chance(30),
+            ..Self::new(world, user, style, endpoints, rng)
+        })
+    }
+
+    fn new(
+        world: &Rc<World>,
+        user: &'static str,
+        style: Style,
+        endpoints: Vec<usize>,
+        rng: &mut Rng,
+    ) -> Self {
+        let latency = millis(rng, &[0, 1, 1, 8]);
+        let route = Route { latency, buffer_bytes: rng.pick(&[8 << 10, 1 << 20]) };
+        let window = rng.pick(&[8 << 10, 65_535, 1 << 20]);
+        let changed = Rc::new(Notify::new());
+        let mut balancer = Balancer { channels: Vec::new(), changed, next: Cell::new(0) };
+        let mut connecting = Vec::new();
+        for machine in endpoints.iter().copied().filter(|_| style != Style::Json) {
+            let channel = Rc::new(Channel::default());
+            balancer.channels.push(Rc::clone(&channel));
+            let world = Rc::clone(world);
+            let changed = Rc::clone(&balancer.changed);
+            connecting.push(Task::spawn(async move {
+                channel.maintain(&world, machine, route, window, &changed).await;
+            }));
+        }
+        let number = world.count("clients", 1);
+        world.log(format_args!("c{number} is {user}, {style:?}, at {endpoints:?}"));
+        Self {
+            world: Rc::clone(world),
+            style,
+            user,
+            endpoints,
+            number,
+            route,
+            balancer,
+            token: RefCell::default(),
+            deadline: Some(2 * PROMPT),
+            impatience: 0,
+            requires_leader: false,
+            half_closes: false,
+            rng: RefCell::new(Rng::new(rng.next_u64())),
+            _connecting: connecting,
+        }
+    }
+
+    pub(super) fn log(&self, what: std::fmt::Arguments<'_>) {
+        self.world.log(format_args!("c{} {what}", self.number));
+    }
+
+    /// Stops reading and writing without closing the connections, as if the client's machine had lost its power.
+    pub(super) fn vanish(&self) {
+        self.log(format_args!("vanishes"));
+        for channel in &self.balancer.channels {
+            if let Some(ready) = &*channel.ready.borrow() {
+                ready.link.stall(Duration::from_secs(15));
+            }
+        }
+    }
+
+    /// Calls with the client's usual deadline.
+    pub(super) async fn call<M: Message + Default>(
+        &self,
+        rpc: &Rpc,
+        request: &impl Message,
+    ) -> Result<M, Status> {
+        let limit = {
+            let rng = &mut *self.rng.borrow_mut();
+            let short = below(rng, Duration::from_millis(30));
+            if rng.chance(self.impatience) { Some(short) } else { self.deadline }
+        };
+        self.call_within(rpc, request, limit).await.result
+    }
+
+    /// Gives up after `limit`. The server learns of that either from a deadline or only from the cancellation.
+    pub(super) async fn call_within<M: Message + Default>(
+        &self,
+        rpc: &Rpc,
+        request: &impl Message,
+        limit: Option<Duration>,
+    ) -> Reply<M> {
+        let began = Instant::now();
+        let deadline = limit.map(|limit| began + limit);
+        let announced = deadline.filter(|_| self.rng.borrow_mut().chance(60));
+        let mut places = Vec::new();
+        let attempts = self.repeat(rpc, request, announced, &mut places);
+        let result = match deadline {
+            Some(deadline) => timeout_at(deadline, attempts).await.ok(),
+            None => Some(attempts.await),
+        };
+        let result = result.unwrap_or_else(|| Err(Status::deadline_exceeded("the client gave up")));
+        let machines: Vec<usize> = places.iter().map(|place| place.machine).collect();
+        let end = result.as_ref().err().map_or("ok", Status::message);
+        self.log(format_args!("{} at {machines:?} after {:?}: {end}", rpc.name, began.elapsed()));
+        self.world.count("failed calls", usize::from(result.is_err()));
+        if rpc.is_prompt && self.world.is_healthy_since(began) {
+            self.check_prompt(rpc, began, limit, result.as_ref().err());
+        }
+        Reply { result, places }
+    }
+
+    fn check_prompt(
+        &self,
+        rpc: &Rpc,
+        began: Instant,
+        limit: Option<Duration>,
+        error: Option<&Status>,
+    ) {
+        let name = rpc.name;
+        assert!(began.elapsed() < PROMPT, "a healthy cluster does not answer: {name}");
+        let Some(error) = error else { return };
+        let is_excused = match error.code() {
+            Code::Unavailable => false,
+            Code::DeadlineExceeded => limit.is_some_and(|limit| began.elapsed() >= limit / 2),
+            // A half-closed write does not wait for its token.
+            Code::Cancelled => self.half_closes && self.token.borrow().is_some(),
+            _ => true,
+        };
+        assert!(is_excused, "a healthy cluster fails a call: {name}: {error}");
+    }
+
+    async fn repeat<M: Message + Default>(
+        &self,
+        rpc: &Rpc,
+        request: &impl Message,
+        deadline: Option<Instant>,
+        places: &mut Vec<Place>,
+    ) -> Result<M, Status> {
+        let mut was_refused = false;
+        loop {
+            let status = match self.attempt(rpc, request, deadline, places).await {
+                Err(status) if places.len() < ATTEMPTS_MAX => status,
+                result => return result,
+            };
+            if status.message() == REFUSED && !std::mem::replace(&mut was_refused, true) {
+                continue;
+            }
+            was_refused = false;
+            let is_safe = rpc.is_repeatable || is(&status, Error::Redirect);
+            if needs_login(&status) {
+                // If the login fails, the call has still had no effect.
+                Box::pin(self.log_in()).await?;
+            } else if !(self.style == Style::Go && status.code() == Code::Unavailable && is_safe) {
+                return Err(status);
+            }
+            sleep(BACKOFF).await;
+        }
+    }
+
+    async fn attempt<M: Message + Default>(
+        &self,
+        rpc: &Rpc,
+        request: &impl Message,
+        deadline: Option<Instant>,
+        places: &mut Vec<Place>,
+    ) -> Result<M, Status> {
+        let token = self.token.borrow().clone().filter(|_| rpc.name != rpc::AUTHENTICATE.name);
+        let text = token.as_ref().map(|token| token.text.as_str());
+        let is_invalid = self.is_invalid(rpc, token.as_deref());
+        self.world.count("calls", 1);
+        let result = if self.style == Style::Json {
+            self.world.count("JSON calls", 1);
+            let (place, socket) = self.connect_for_json().await;
+            places.push(place);
+            json::call(socket, rpc, request, text, self.half_closes && rpc.is_prompt).await
+        } else {
+            let mut stream = self.balancer.open(rpc.name, &self.headers(text, deadline)).await;
+            places.push(stream.place);
+            stream.send(request, true);
+            stream.only().await
+        };
+        let place = *places.last().expect("it was just added");
+        let name = rpc.name;
+        match (&result, token) {
+            (Ok(_), _) if is_invalid => panic!("a call succeeds without a valid token: {name}"),
+            (Ok(_), Some(token)) => _ = token.accepted_by.borrow_mut().insert(place),
+            (Err(status), Some(token)) if is(status, Error::InvalidAuthToken) => {
+                let was_known = self.user != GUEST && token.accepted_by.borrow().contains(&place);
+                assert!(!was_known, "a member has forgotten a token: m{}", place.machine);
+            }
+            (Err(status), _) => check_error(status),
+            (Ok(_), None) => {}
+        }
+        result
+    }
+
+    /// Whether a call that begins now must fail for its token. Only the guest keeps to calls for which that is promised.
+    fn is_invalid(&self, rpc: &Rpc, token: Option<&Token>) -> bool {
+        let history = self.world.history();
+        self.user == GUEST
+            && history.rights.is_auth_enabled
+            && rpc.name != rpc::AUTHENTICATE.name
+            && token.is_none_or(|token| token.password_changes < history.password_changes)
+    }
+
+    async fn connect_for_json(&self) -> (Place, crate::pipe::Socket) {
+        loop {
+            let turn = self.balancer.next.replace(self.balancer.next.get() + 1);
+            let machine = &self.world.machines[self.endpoints[turn % self.endpoints.len()]];
+            if let Some(socket) = machine.port.connect(self.route) {
+                return (Place { machine: machine.number, process: machine.exits.get() }, socket);
+            }
+            sleep(4 * BACKOFF).await;
+        }
+    }
+
+    fn headers(&self, token: Option<&str>, deadline: Option<Instant>) -> HeaderMap {
+        let timeout = deadline.map(|at| format!("{}m", (at - Instant::now()).as_millis()));
+        let fields = [
+            ("content-type", Some("application/grpc")),
+            ("te", Some("trailers")),
+            ("client-api-version", (self.style == Style::Go).then_some("3.7")),
+            ("hasleader", self.requires_leader.then_some("true")),
+            ("grpc-timeout", timeout.as_deref()),
+            ("token", token),
+        ];
+        let mut headers = HeaderMap::new();
+        for (name, value) in fields {
+            if let Some(value) = value {
+                headers.insert(name, HeaderValue::from_str(value).expect("plain text"));
+            }
+        }
+        headers
+    }
+
+    async fn log_in(&self) -> Result<(), Status> {
+        let request = pb::AuthenticateRequest { name: self.user.into(), password: PASSWORD.into() };
+        match self.repeat(&rpc::AUTHENTICATE, &request, None, &mut Vec::new()).await {
+            Ok(pb::AuthenticateResponse { token: text, .. }) => {
+                let password_changes = self.world.history().password_changes;
+                let token = Token { text, password_changes, accepted_by: RefCell::default() };
+                self.token.replace(Some(Rc::new(token)));
+                Ok(())
+            }
+            Err(status) if is(&status, Error::AuthNotEnabled) => Ok(()),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Opens a stream. Like Go's client, it logs in first.
+    pub(super) async fn open(&self, rpc: &Rpc) -> Stream {
+        while self.world.settings.auth != Auth::Off && self.log_in().await.is_err() {
+            sleep(4 * BACKOFF).await;
+        }
+        let token = self.token.borrow().clone();
+        let headers = self.headers(token.as_ref().map(|token| token.text.as_str()), None);
+        let stream = self.balancer.open(rpc.name, &headers).await;
+        self.world.count("calls", 1);
+        self.log(format_args!("opens {} at {}", rpc.name, stream.place.machine));
+        stream
+    }
+}
+
+/// Locks and elections return the text of an error with another code.
+pub(super) fn is(status: &Status, error: Error) -> bool {
+    status.message() == error.status().1
+}
+
+fn needs_login(status: &Status) -> bool {
+    let errors = [Error::UserEmpty, Error::InvalidAuthToken, Error::AuthOldRevision];
+    errors.into_iter().any(|error| is(status, error))
+}
+
+/// Whether an error promises that the call has had no effect.
+pub(super) fn is_refusal(status: &Status) -> bool {
+    let errors = [Error::Redirect, Error::PermissionDenied, Error::LeaseNotFound];
+    status.message() == REFUSED
+        || needs_login(status)
+        || errors.into_iter().any(|error| is(status, error))
+}
+
+/// No simulated fault justifies these codes.
+pub(super) fn check_error(status: &Status) {
+    let is_wrong = matches!(status.code(), Code::Internal | Code::DataLoss | Code::Unimplemented);
+    assert!(!is_wrong, "a call fails with an internal error: {status}");
+}

@@ -1,0 +1,65 @@
+//! The methods that clients call.
+
+pub(crate) struct Rpc {
+    /// As `package.Service/Method`.
+    pub(super) name: &'static str,
+    /// Its path at the JSON gateway, after `/v3/`.
+    pub(super) route: &'static str,
+    /// Whether Go's client repeats it after any `Unavailable`.
+    pub(super) is_repeatable: bool,
+    /// Whether a healthy cluster must answer it soon.
+    pub(super) is_prompt: bool,
+}
+
+const fn read(name: &'static str, route: &'static str) -> Rpc {
+    Rpc { name, route, is_repeatable: true, is_prompt: true }
+}
+
+const fn write(name: &'static str, route: &'static str) -> Rpc {
+    Rpc { name, route, is_repeatable: false, is_prompt: true }
+}
+
+const fn long(name: &'static str, route: &'static str) -> Rpc {
+    Rpc { name, route, is_repeatable: false, is_prompt: false }
+}
+
+pub(crate) const RANGE: Rpc = read("etcdserverpb.KV/Range", "kv/range");
+pub(crate) const RANGE_STREAM: Rpc = long("etcdserverpb.KV/RangeStream", "");
+pub(crate) const PUT: Rpc = write("etcdserverpb.KV/Put", "kv/put");
+pub(crate) const DELETE: Rpc = write("etcdserverpb.KV/DeleteRange", "kv/deleterange");
+pub(crate) const TXN: Rpc = write("etcdserverpb.KV/Txn", "kv/txn");
+pub(crate) const COMPACT: Rpc = long("etcdserverpb.KV/Compact", "kv/compaction");
+pub(crate) const WATCH: Rpc = long("etcdserverpb.Watch/Watch", "watch");
+
+pub(crate) const GRANT: Rpc = read("etcdserverpb.Lease/LeaseGrant", "lease/grant");
+pub(crate) const REVOKE: Rpc = read("etcdserverpb.Lease/LeaseRevoke", "lease/revoke");
+pub(crate) const KEEP_ALIVE: Rpc = read("etcdserverpb.Lease/LeaseKeepAlive", "lease/keepalive");
+pub(crate) const TIME_TO_LIVE: Rpc = read("etcdserverpb.Lease/LeaseTimeToLive", "lease/timetolive");
+
+pub(crate) const LOCK: Rpc = long("v3lockpb.Lock/Lock", "lock/lock");
+pub(crate) const UNLOCK: Rpc = write("v3lockpb.Lock/Unlock", "lock/unlock");
+pub(crate) const CAMPAIGN: Rpc = long("v3electionpb.Election/Campaign", "election/campaign");
+pub(crate) const PROCLAIM: Rpc = write("v3electionpb.Election/Proclaim", "election/proclaim");
+pub(crate) const RESIGN: Rpc = write("v3electionpb.Election/Resign", "election/resign");
+pub(crate) const OBSERVE: Rpc = long("v3electionpb.Election/Observe", "election/observe");
+
+pub(crate) const AUTHENTICATE: Rpc = read("etcdserverpb.Auth/Authenticate", "auth/authenticate");
+pub(crate) const ENABLE_AUTH: Rpc = write("etcdserverpb.Auth/AuthEnable", "auth/enable");
+pub(crate) const ADD_USER: Rpc = write("etcdserverpb.Auth/UserAdd", "auth/user/add");
+pub(crate) const ADD_ROLE: Rpc = write("etcdserverpb.Auth/RoleAdd", "auth/role/add");
+pub(crate) const GRANT_ROLE: Rpc = write("etcdserverpb.Auth/UserGrantRole", "auth/user/grant");
+pub(crate) const REVOKE_ROLE: Rpc = write("etcdserverpb.Auth/UserRevokeRole", "auth/user/revoke");
+pub(crate) const CHANGE_PASSWORD: Rpc =
+    write("etcdserverpb.Auth/UserChangePassword", "auth/user/changepw");
+pub(crate) const GRANT_PERMISSION: Rpc =
+    write("etcdserverpb.Auth/RoleGrantPermission", "auth/role/grant");
+pub(crate) const REVOKE_PERMISSION: Rpc =
+    write("etcdserverpb.Auth/RoleRevokePermission", "auth/role/revoke");
+
+pub(crate) const ADD_MEMBER: Rpc = long("etcdserverpb.Cluster/MemberAdd", "cluster/member/add");
+pub(crate) const REMOVE_MEMBER: Rpc =
+    long("etcdserverpb.Cluster/MemberRemove", "cluster/member/remove");
+pub(crate) const DEFRAGMENT: Rpc =
+    long("etcdserverpb.Maintenance/Defragment", "maintenance/defragment");
+pub(crate) const MOVE_LEADER: Rpc =
+    long("etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership");

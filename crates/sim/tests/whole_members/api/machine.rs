@@ -1,0 +1,89 @@
+//! One machine, as faults and clients see it: its disk, its client port, and the switches of its process.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
+
+use etched_api::state::Api;
+use etched_member::raft::stepped::Thread;
+use etched_sim::{Loss, SimDisk};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::operator::site::initial;
+use crate::pipe::Port;
+
+/// For a while, each turn of a thread waits for its disk.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Slowness {
+    pub(super) thread: Thread,
+    pub(super) delay: Duration,
+    pub(super) until: Instant,
+}
+
+pub(super) struct Machine {
+    pub(super) number: usize,
+    pub(super) peer_url: String,
+    pub(super) disk: SimDisk,
+    pub(super) port: Port,
+    /// The services of the running member.
+    pub(super) api: RefCell<Option<Arc<Api>>>,
+    pub(super) is_running: Cell<bool>,
+    /// How many processes have ended. A restart on a snapshot keeps the process.
+    pub(super) exits: Cell<u64>,
+    /// True asks for a graceful stop.
+    pub(super) stop: watch::Sender<bool>,
+    pub(super) killed: Notify,
+    /// No process starts before this time.
+    pub(super) down_until: Cell<Instant>,
+    pub(super) frozen_until: Cell<Instant>,
+    pub(super) slowness: Cell<Option<Slowness>>,
+    /// What the machine loses if its disk crashes.
+    pub(super) crash_loss: Cell<Loss>,
+}
+
+impl Machine {
+    pub(super) fn new(number: usize) -> Self {
+        Self {
+            number,
+            peer_url: initial(number).peer_urls.remove(0),
+            disk: SimDisk::new(),
+            port: Port::default(),
+            api: RefCell::default(),
+            is_running: Cell::new(false),
+            exits: Cell::new(0),
+            stop: watch::Sender::new(false),
+            killed: Notify::new(),
+            down_until: Cell::new(Instant::now()),
+            frozen_until: Cell::new(Instant::now()),
+            slowness: Cell::new(None),
+            crash_loss: Cell::new(Loss::Process),
+        }
+    }
+
+    pub(super) fn api(&self) -> Option<Arc<Api>> {
+        self.api.borrow().clone()
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.api().is_some_and(|api| api.member.is_leader())
+    }
+
+    /// Ends the process at once. After a power cut, clients learn of that only when the machine is back.
+    pub(super) fn kill(&self, loss: Loss) {
+        if !self.is_running.replace(false) {
+            return;
+        }
+        self.disk.restart(loss);
+        self.killed.notify_one();
+        if !matches!(loss, Loss::Process) {
+            let downtime = self.down_until.get() - Instant::now();
+            self.port.links().iter().for_each(|link| link.stall(downtime));
+        }
+    }
+
+    /// Cancels a crash of the disk that has not happened yet.
+    pub(super) fn disarm_crash(&self) {
+        self.disk.crash_after(u64::MAX / 2);
+    }
+}

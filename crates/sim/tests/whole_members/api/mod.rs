@@ -1,0 +1,130 @@
+//! Seeded tests of the whole server, from the clients' side. Clients reach the real API over in-memory connections,
+//! while faults hit the members.
+//!
+//! ```text
+//! seed ──> plan ──> workloads ──> client ──pipe──> server: connection, handlers, member ──Wires──> other members
+//!            └────> faults            └── each response is compared with ──> history <── what members apply
+//! ```
+//! Each run has its own process; [`entropy`] says why. `ETCHED_SIM_LOG=1` prints every call and fault of a run.
+
+mod client;
+mod entropy;
+mod faults;
+mod history;
+mod machine;
+mod plan;
+mod script;
+mod server;
+mod workloads;
+mod world;
+
+use std::collections::BTreeMap;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use crate::shrink;
+
+const FIXED_SEEDS: u64 = 8;
+/// The test that a child process runs.
+const TEST: &str = "api::simulated_clients_get_what_is_promised";
+/// Tells a child process which actions of its seed to run, as a JSON list of their numbers.
+const ACTIONS: &str = "ETCHED_SIM_ACTIONS";
+/// Precedes the outcome in the output of a child process.
+const OUTCOME: &str = "outcome: ";
+/// Maximum number of runs spent on shrinking a failure.
+const SHRINK_RUNS_MAX: usize = 150;
+
+/// How often each kind of thing has happened, and under `trace` a checksum of the whole run.
+type Outcome = BTreeMap<String, u64>;
+
+/// Runs some actions of a seed in a new process. A check that fails is an error with its message.
+fn attempt(seed: u64, actions: &[usize]) -> Result<Outcome, String> {
+    let mut child = Command::new(std::env::current_exe().expect("this program"));
+    child.args(["--exact", TEST, "--nocapture"]).stdin(Stdio::null());
+    child.env("ETCHED_SEED", seed.to_string()).env(ACTIONS, format!("{actions:?}"));
+    let ended = child.output().expect("a process");
+    let output = String::from_utf8_lossy(&ended.stdout);
+    if crate::number("ETCHED_SIM_LOG").is_some() {
+        println!("{output}");
+    }
+    match output.lines().find_map(|line| line.split_once(OUTCOME)) {
+        Some((_, outcome)) => Ok(serde_json::from_str(outcome).expect("an outcome")),
+        None => Err(format!("{}({})", String::from_utf8_lossy(&ended.stderr), ended.status)),
+    }
+}
+
+/// Runs a seed. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
+fn run(seed: u64) -> Outcome {
+    let plan = plan::Plan::new(seed);
+    let all: Vec<usize> = (0..plan.actions.len()).collect();
+    attempt(seed, &all).unwrap_or_else(|failure| {
+        println!("ETCHED_SEED={seed} fails, and that seed alone repeats it: {failure}");
+        assert_ne!(crate::number("ETCHED_SHRINK"), Some(0), "ETCHED_SEED={seed} fails");
+        let fails = |fewer: &[usize]| attempt(seed, fewer).err();
+        let (fewer, failure) = shrink::fewest(all, &failure, SHRINK_RUNS_MAX, fails);
+        let actions: Vec<_> = fewer.iter().map(|at| format!("{:?}", plan.actions[*at])).collect();
+        panic!("ETCHED_SEED={seed} {ACTIONS}='{fewer:?}': {failure}\n{}", actions.join("\n"));
+    })
+}
+
+/// The child's side of [`attempt`].
+fn run_here(seed: u64, actions: &[usize]) {
+    // tokio would catch the panic of a task.
+    std::panic::set_hook(Box::new(|panic| {
+        eprintln!("{panic}");
+        std::process::exit(1);
+    }));
+    entropy::fix(seed);
+    let mut plan = plan::Plan::new(seed);
+    plan.actions = actions.iter().map(|at| plan.actions[*at]).collect();
+    let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(|| script::run(plan));
+    let outcome = thread.expect("a thread").join().expect("a panic ends the process");
+    println!("{OUTCOME}{}", serde_json::to_string(&outcome).expect("numbers"));
+}
+
+#[test]
+fn simulated_clients_get_what_is_promised() {
+    if let Ok(actions) = std::env::var(ACTIONS) {
+        let actions: Vec<usize> = serde_json::from_str(&actions).expect("a list of numbers");
+        return run_here(crate::number("ETCHED_SEED").expect("a seed"), &actions);
+    }
+    let began = Instant::now();
+    let mut all = Outcome::new();
+    for seed in crate::seeds(FIXED_SEEDS) {
+        for (name, count) in run(seed).into_iter().filter(|(name, _)| name != "trace") {
+            *all.entry(name).or_default() += count;
+        }
+    }
+    println!("in {:?}: {all:?}", began.elapsed());
+    if all["seeds"] >= FIXED_SEEDS {
+        check_enough_happens(&all);
+    }
+}
+
+fn check_enough_happens(all: &Outcome) {
+    for (name, least) in [
+        ("calls", 2000),
+        ("JSON calls", 100),
+        ("failed calls", 50),
+        ("writes", 300),
+        ("reads", 300),
+        ("events", 300),
+        ("progress notifications", 20),
+        ("renewals", 50),
+        ("wins", 30),
+        ("abandoned keys", 1),
+        ("denials", 1),
+        ("faults", 15),
+        ("snapshots", 1),
+    ] {
+        assert!(all.get(name) >= Some(&least), "too few {name}: {all:?}");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn one_seed_gives_one_run_of_the_whole_server() {
+    for seed in crate::seeds(1) {
+        assert_eq!(run(seed), run(seed), "ETCHED_SEED={seed}");
+    }
+}

@@ -1,0 +1,211 @@
+//! What a seed chooses: the settings of the cluster, and a list of actions.
+//!
+//! Each seed leaves out some kinds of actions and prefers others, so that rare combinations become common in some runs.
+//! Each action has its own seed and ends by itself, so any subset is a valid run. That allows shrinking.
+
+use std::time::Duration;
+
+use etched_authentication::AuthConfig;
+use etched_fuzz::Rng;
+use etched_member::state::config::{Config, Feature};
+use etched_member::state::gate::Gate;
+use etched_system::Budgets;
+
+/// Actions begin within this time, and clients stop starting new work at its end.
+pub(super) const LENGTH: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Workload {
+    Keys,
+    Watch,
+    Lease,
+    Lock,
+    Campaign,
+    Observe,
+    /// A user whose rights the administrator changes.
+    Guest,
+    ChangeRights,
+    EnableAuth,
+    Compact,
+    Defragment,
+    AddLearner,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Kill,
+    /// The disk fails at one of its next operations.
+    CrashSoon,
+    Stop,
+    Freeze,
+    Isolate,
+    /// One member cannot reach one other member.
+    CutLink,
+    SlowDisk,
+    StallConnections,
+    ResetConnections,
+    MoveLeader,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Kind {
+    Workload(Workload),
+    Fault(Fault),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Action {
+    pub(super) at: Duration,
+    pub(super) kind: Kind,
+    /// Decides the details.
+    pub(super) seed: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Auth {
+    Off,
+    /// Users exist, and an action may enable authentication.
+    Later,
+    On,
+}
+
+pub(super) struct Settings {
+    pub(super) seed: u64,
+    pub(super) size: usize,
+    pub(super) config: Config,
+    pub(super) budgets: Budgets,
+    pub(super) catch_up: etched_watch::Budget,
+    pub(super) auth: Auth,
+    pub(super) peer_latency: Duration,
+    /// How long the log and apply threads usually take to begin their work.
+    pub(super) thread_delay: Duration,
+    /// How long work waits for a thread of a pool, and its result for the network thread.
+    pub(super) pool_delay: Duration,
+    /// The percentage of values that need a memory permit.
+    pub(super) large_values: u64,
+    /// If set, all faults hit this machine and none is silent. Go clients with all endpoints must keep their leases.
+    pub(super) victim: Option<usize>,
+}
+
+pub(super) struct Plan {
+    pub(super) settings: Settings,
+    pub(super) actions: Vec<Action>,
+}
+
+impl Plan {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed);
+        let settings = settings(seed, &mut rng);
+        let mut actions = faults(&settings, &mut rng);
+        let fault_times: Vec<Duration> = actions.iter().map(|action| action.at).collect();
+        for workload in workloads(&settings, &mut rng) {
+            // Most bugs need a call that is in progress when a fault begins, or that comes soon afterwards.
+            let at = match !fault_times.is_empty() && rng.chance(60) {
+                true => (rng.pick(&fault_times) + below(&mut rng, Duration::from_secs(5)))
+                    .saturating_sub(Duration::from_secs(4)),
+                false => below(&mut rng, LENGTH * 2 / 3),
+            };
+            actions.push(Action { at, kind: Kind::Workload(workload), seed: rng.next_u64() });
+        }
+        actions.sort_by_key(|action| action.at);
+        Self { settings, actions }
+    }
+}
+
+/// A random time below `limit`, in whole milliseconds.
+pub(super) fn below(rng: &mut Rng, limit: Duration) -> Duration {
+    Duration::from_millis(rng.below_u64(limit.as_millis().max(1) as u64))
+}
+
+/// One of these numbers of milliseconds.
+pub(super) fn millis(rng: &mut Rng, choices: &[u64]) -> Duration {
+    Duration::from_millis(rng.pick(choices))
+}
+
+fn settings(seed: u64, rng: &mut Rng) -> Settings {
+    let size = if rng.chance(85) { 3 } else { rng.pick(&[1, 1, 5]) };
+    let tiny = Budgets {
+        hard_limit: None,
+        requests: rng.pick(&[100 << 10, 1 << 20]),
+        responses: rng.pick(&[100 << 10, 1 << 20]),
+        ..Budgets::for_limit(Some(rng.pick(&[1 << 20, 64 << 20])))
+    };
+    Settings {
+        seed,
+        size,
+        config: config(rng),
+        budgets: rng.pick(&[Budgets::default(), tiny]),
+        catch_up: etched_watch::Budget { records: rng.pick(&[20, 10_000]), ..Default::default() },
+        auth: rng.pick(&[Auth::Off, Auth::Off, Auth::Later, Auth::On, Auth::On]),
+        peer_latency: millis(rng, &[1, 1, 5, 25]),
+        thread_delay: millis(rng, &[0, 1, 4]),
+        pool_delay: millis(rng, &[0, 1, 5]),
+        large_values: rng.pick(&[0, 0, 3, 30]),
+        victim: (size > 1 && rng.chance(25)).then(|| rng.below(size)),
+    }
+}
+
+fn config(rng: &mut Rng) -> Config {
+    let gates = [
+        (Gate::RedirectClients, 50),
+        (Gate::FastFailover, 75),
+        (Gate::EagerWatchProgress, 75),
+        (Gate::HideUnjoinedMember, 75),
+        (Gate::KeepLogForAbsentMembers, 25),
+        (Gate::LeaseCheckpoint, 30),
+        (Gate::ReplaceUselessLeader, 75),
+        (Gate::StopGRPCServiceOnDefrag, 30),
+    ];
+    Config {
+        features: gates.map(|(gate, percent)| Feature::of(gate, rng.chance(percent))).into(),
+        snapshot_catch_up_entries: rng.pick(&[2, 5, 20, 5000]),
+        lease_checkpoint_interval: Duration::from_secs(3),
+        watch_progress_interval: millis(rng, &[700, 600_000]),
+        auth: AuthConfig { bcrypt_cost: 4, ..AuthConfig::default() },
+        cache_bytes: 1 << 20,
+        log_segment_bytes: 256 << 10,
+        checkpoint_log_bytes: rng.pick(&[20_000, 1 << 20]),
+        commit_bytes: rng.pick(&[5000, 1 << 20]),
+        log_beside: false,
+        ..etched_member::testing::config()
+    }
+}
+
+fn faults(settings: &Settings, rng: &mut Rng) -> Vec<Action> {
+    use Fault::*;
+    let mut kinds = vec![Kill, Stop, Isolate, Isolate, SlowDisk, ResetConnections, MoveLeader];
+    if settings.victim.is_none() {
+        kinds.extend([CrashSoon, Freeze, Freeze, CutLink, StallConnections]);
+    }
+    let kinds: Vec<Fault> = (0..rng.pick(&[1, 2, 3, 8])).map(|_| rng.pick(&kinds)).collect();
+    let count = rng.pick(&[0, 2, 3, 3, 5, 8]);
+    let fault = |_| Action {
+        at: Duration::from_secs(3) + below(rng, LENGTH / 2),
+        kind: Kind::Fault(rng.pick(&kinds)),
+        seed: rng.next_u64(),
+    };
+    (0..count).map(fault).collect()
+}
+
+fn workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {
+    use Workload::*;
+    let mut counts: Vec<(Workload, &[usize])> = vec![
+        (Keys, &[1, 2, 4]),
+        (Watch, &[0, 1, 3]),
+        (Lease, &[0, 2, 4]),
+        (Lock, &[0, 4, 6]),
+        (Compact, &[0, 1, 6]),
+        (Defragment, &[0, 0, 2]),
+        (AddLearner, &[0, 0, 0, 2]),
+    ];
+    if rng.chance(35) {
+        counts.extend([(Campaign, &[2, 4][..]), (Observe, &[1])]);
+    }
+    if settings.auth != Auth::Off {
+        counts.extend([(Guest, &[1, 3][..]), (ChangeRights, &[2, 8])]);
+    }
+    if settings.auth == Auth::Later {
+        counts.push((EnableAuth, &[1]));
+    }
+    counts.into_iter().flat_map(|(workload, counts)| vec![workload; rng.pick(counts)]).collect()
+}

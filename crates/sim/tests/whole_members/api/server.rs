@@ -1,0 +1,368 @@
+//! The server on one machine. It takes the place of `etched-server`: pipes replace its sockets, and turns its threads.
+//!
+//! The start is that of the operator's simulation. All clients and peers are served by one `LocalSet`, which stands still
+//! while the machine is frozen.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use etched_api::connection::{self, Connection, Service};
+use etched_api::http::PortKind;
+use etched_api::kept_state::KeptState;
+use etched_api::serving::{end_service, until_port_opens};
+use etched_api::state::Api;
+use etched_api::v3rpc::{ReadPool, resume_cleanups};
+use etched_datadir::error::StartError;
+use etched_member::lifecycle::{StopReason, Transition};
+use etched_member::peers::links::client::PeerClient;
+use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
+use etched_member::raft::interface::event::Event;
+use etched_member::raft::stepped::Thread;
+use etched_member::repair::standby::{Start, StartContext};
+use etched_member::start::supervisor::{Exit, Host, StopMode, Supervisor};
+use etched_member::start::{tasks, visibility};
+use etched_member::state::config::Config;
+use etched_member::state::member::MemberState;
+use etched_member::{leases, network_thread};
+use etched_sim::SimDisk;
+use tokio::sync::watch;
+use tokio::task::{LocalSet, spawn_local};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::machine::Machine;
+use super::world::World;
+use crate::host::{Failed, Member, THREADS};
+use crate::operator::network::{Listener, Peer, Streams};
+use crate::operator::process::Process;
+use crate::operator::site::initial;
+use crate::pipe::Port;
+
+/// The longest time between two turns of a member's threads.
+const STEP: Duration = Duration::from_millis(50);
+/// A member that takes more turns than this without sleeping is in a busy loop.
+const TURNS_MAX: usize = 100_000;
+
+/// Runs the processes of a machine, one after the other.
+pub(super) async fn live(world: Rc<World>, number: usize) {
+    let machine = &world.machines[number];
+    loop {
+        while Instant::now() < machine.down_until.get() {
+            sleep_until(machine.down_until.get()).await;
+        }
+        machine.stop.send_replace(false);
+        machine.is_running.set(true);
+        let server = Server::new(&world, number);
+        let config = server.process.config.clone();
+        let supervisor = Supervisor::new(&server, machine.disk.clone(), config, None, false);
+        tokio::select! {
+            biased;
+            () = machine.killed.notified() => {}
+            exit = Box::pin(supervisor.run()) => match exit {
+                Exit::Stopped => {}
+                Exit::NotStarted(_) if *machine.stop.borrow() => {}
+                Exit::NotStarted(error) => panic!("a member does not start: m{number}: {error}"),
+                Exit::Failed(_, failure) => panic!("a member fails: m{number}: {failure}"),
+                Exit::Removed => panic!("a member believes that it was removed: m{number}"),
+            },
+        }
+        world.log(format_args!("m{number} has exited"));
+        machine.is_running.set(false);
+        machine.exits.update(|exits| exits + 1);
+        machine.api.take();
+        machine.port.close();
+        server.process.close();
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// One process.
+struct Server {
+    world: Rc<World>,
+    number: usize,
+    process: Process,
+    kept: Cell<Option<KeptState>>,
+}
+
+/// One run of the member.
+struct Run {
+    api: Arc<Api>,
+    /// None after the member has installed a snapshot.
+    member: Option<Member>,
+    streams: Streams,
+    is_restart: bool,
+    /// For each of [`THREADS`], since when it has had work.
+    waits_since: [Option<Instant>; THREADS.len()],
+    /// The peers that raft believes to be connected.
+    connected: BTreeSet<u64>,
+}
+
+impl Host for Server {
+    type Disk = SimDisk;
+    type Member = Run;
+
+    async fn prepare(
+        &self,
+        start: &mut Start<'_, SimDisk>,
+        config: &Config,
+    ) -> Result<StartContext, StartError> {
+        self.process.prepare(start, config).await
+    }
+
+    async fn open(
+        &self,
+        config: &Config,
+        received: &ReceivedSnapshots,
+        context: StartContext,
+    ) -> Result<Run, StartError> {
+        let is_restart = etched_wal::exists(&self.machine().disk, &config.paths().wal)?;
+        self.machine().port.open();
+        let (member, streams) = self.process.open(config, received, context).await?;
+        member.state.auth.passwords.hash_inline();
+        let mut api = Api::new(Arc::clone(&member.state));
+        if let Some(kept) = self.kept.take() {
+            api.held_keys = kept.restore(&member.state);
+        }
+        Ok(Run {
+            api: Arc::new(api),
+            member: Some(member),
+            streams,
+            is_restart,
+            waits_since: Default::default(),
+            connected: BTreeSet::new(),
+        })
+    }
+
+    async fn serve(&self, run: &mut Run) -> Arc<MemberState> {
+        let machine = self.machine();
+        let api = Arc::clone(&run.api);
+        let state = Arc::clone(&api.member);
+        self.world.log(format_args!("m{} runs", self.number));
+        machine.api.replace(Some(Arc::clone(&api)));
+        let local = LocalSet::new();
+        let stop = watch::Sender::new(false);
+        network_thread::enter::enter(&local, &state, 0);
+        local.spawn_local(leases::pulse::run(Arc::clone(&state), 0));
+        resume_cleanups(&local, &api);
+        tasks::spawn(&local, &state, machine.disk.clone(), &stop.subscribe());
+        let port = Rc::new(Port::default());
+        port.open();
+        let peer = Peer::new(Arc::clone(&state), machine.disk.clone(), run.streams.clone());
+        let peer = Rc::new(Peer { port: Some(Rc::clone(&port)), ..peer });
+        self.world.wires.listen(&machine.peer_url, Listener::Member(Rc::clone(&peer)));
+        let is_restart = run.is_restart;
+        let stop_peers = watch::Sender::new(false);
+        let serving = local.run_until(async {
+            tokio::select! {
+                () = accept(&api, &port, Service::Http(PortKind::Peer), &stop_peers) => {}
+                () = self.serve_clients(&api, is_restart, &stop) => {}
+            }
+        });
+        self.take_turns(run, &peer, serving).await;
+        machine.disarm_crash();
+        machine.api.take();
+        state
+    }
+
+    fn stop(&self, run: Run, mode: StopMode) {
+        let Run { api, member, .. } = run;
+        assert_ne!(
+            mode,
+            StopMode::Abort,
+            "a member gives up: {:?}",
+            api.member.lifecycle.failure()
+        );
+        if let Some(member) = member {
+            member.stop().expect("a working disk");
+        }
+        if mode == StopMode::Restart {
+            self.world.count("snapshots", 1);
+            self.kept.set(Some(KeptState::take(&api.member, Arc::clone(&api.held_keys))));
+        }
+        self.process.close();
+    }
+
+    async fn drive<T>(&self, future: impl Future<Output = T>) -> T {
+        future.await
+    }
+
+    async fn pause(&self, time: Duration) {
+        self.process.pause(time).await;
+    }
+
+    fn release_margin(&self, config: &Config) -> bool {
+        self.process.release_margin(config)
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.process.is_cancelled()
+    }
+}
+
+impl Server {
+    fn new(world: &Rc<World>, number: usize) -> Self {
+        let settings = &world.settings;
+        let machine = &world.machines[number];
+        let process = Process {
+            config: Config {
+                name: initial(number).name,
+                advertise_peer_urls: initial(number).peer_urls,
+                initial_cluster: (0..settings.size).map(initial).collect(),
+                ..settings.config.clone()
+            },
+            budgets: settings.budgets,
+            disk: machine.disk.clone(),
+            wires: Rc::clone(&world.wires),
+            client: PeerClient::new(world.wires.dialer(&machine.peer_url)),
+            seed: settings.seed ^ machine.exits.get(),
+            stop: machine.stop.subscribe(),
+        };
+        Self { world: Rc::clone(world), number, process, kept: Cell::new(None) }
+    }
+
+    fn machine(&self) -> &Machine {
+        &self.world.machines[self.number]
+    }
+
+    /// Accepts clients until the member stops, and returns when their connections have drained.
+    async fn serve_clients(&self, api: &Arc<Api>, is_restart: bool, stop: &watch::Sender<bool>) {
+        let machine = self.machine();
+        let member = &api.member;
+        let accepting = async {
+            until_port_opens(member, is_restart).await;
+            machine.port.discard_closed();
+            let clients = accept(api, &machine.port, Service::GrpcAndHttp, stop);
+            tokio::join!(clients, visibility::run(member));
+        };
+        let until_stopped = async {
+            let mut stopped = stop.subscribe();
+            tokio::select! {
+                () = accepting => {}
+                _ = stopped.wait_for(|stop| *stop) => {}
+            }
+            if member.lifecycle.phase().stop_reason() != Some(StopReason::Snapshot) {
+                machine.port.close();
+            }
+        };
+        let stopping = async {
+            let mut requested = machine.stop.subscribe();
+            tokio::select! {
+                _ = requested.wait_for(|stop| *stop) => {
+                    member.lifecycle.advance(Transition::Stop(StopReason::Requested));
+                }
+                _ = member.lifecycle.wait_for(|phase| phase.stop_reason().is_some()) => {}
+            }
+            end_service(member, stop, &api.locking, async |time| sleep(time).await).await;
+        };
+        tokio::join!(until_stopped, stopping);
+        let _ = timeout(member.config.request_timeout(), api.draining.closed()).await;
+    }
+
+    /// Alternates between the network thread, which is `serving`, and the other threads, until `serving` ends.
+    async fn take_turns(&self, run: &mut Run, peer: &Peer, serving: impl Future<Output = ()>) {
+        let machine = self.machine();
+        let reads = ReadPool::without_threads(2);
+        let mut serving = pin!(serving);
+        let mut timer = pin!(sleep(STEP));
+        let mut next_step = Instant::now();
+        let mut turns = 0;
+        poll_fn(|cx| {
+            let now = Instant::now();
+            let mut wake_at = machine.frozen_until.get();
+            if wake_at <= now {
+                peer.waker.replace(Some(cx.waker().clone()));
+                reads.enter();
+                if serving.as_mut().poll(cx).is_ready() && !machine.disk.has_crashed() {
+                    return Poll::Ready(());
+                }
+                if next_step <= now {
+                    next_step = now + STEP;
+                    self.dial(run, peer);
+                }
+                let due = self.run_threads(run);
+                if machine.disk.has_crashed() {
+                    machine.kill(machine.crash_loss.get());
+                    return Poll::Pending;
+                }
+                self.world.wires.carry(peer);
+                let due = due.unwrap_or_else(|error| panic!("a member fails: {error}"));
+                wake_at = due.map_or(next_step, |due| due.min(next_step));
+            }
+            turns = if wake_at <= now { turns + 1 } else { 0 };
+            assert!(turns < TURNS_MAX, "a member never sleeps: m{}", self.number);
+            if wake_at > now && timer.deadline() != wake_at {
+                timer.as_mut().reset(wake_at);
+            }
+            if wake_at <= now || timer.as_mut().poll(cx).is_ready() {
+                cx.waker().wake_by_ref();
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Opens the missing streams to peers, and tells raft what the transport would.
+    fn dial(&self, run: &mut Run, peer: &Peer) {
+        let state = &run.api.member;
+        self.world.wires.dial(peer);
+        let connected = run.streams.connected();
+        for id in connected.difference(&run.connected) {
+            state.raft.send(Event::Connected(*id));
+        }
+        for id in run.connected.difference(&connected) {
+            state.raft.send(Event::Down(*id));
+        }
+        run.connected = connected;
+    }
+
+    /// Gives each thread a turn if it is due. Returns when the next turn is due.
+    fn run_threads(&self, run: &mut Run) -> Result<Option<Instant>, Failed> {
+        let Some(member) = &mut run.member else { return Ok(None) };
+        let now = Instant::now();
+        let mut next = member.catch_up_once(&self.world.settings.catch_up)?.then_some(now);
+        for (thread, waits_since) in THREADS.into_iter().zip(&mut run.waits_since) {
+            if member.must_restart() || self.machine().disk.has_crashed() {
+                break;
+            }
+            if !member.has_work(thread) {
+                *waits_since = None;
+                continue;
+            }
+            let due = self.due(thread, *waits_since.get_or_insert(now)).max(now);
+            next = Some(next.map_or(due, |next| next.min(due)));
+            if due == now {
+                *waits_since = None;
+                let result = member.run_once(thread);
+                self.world.history().record(self.number, member.take_journal());
+                result?;
+            }
+        }
+        if let Some(member) = run.member.take_if(|member| member.must_restart()) {
+            member.state.internals().inbox.close();
+            member.stop()?;
+        }
+        Ok(next)
+    }
+
+    /// When a thread that has had work since `since` gets its turn.
+    fn due(&self, thread: Thread, since: Instant) -> Instant {
+        let is_behind_raft = matches!(thread, Thread::Log | Thread::Apply);
+        let usual = since + self.world.settings.thread_delay * u32::from(is_behind_raft);
+        let slowness = self.machine().slowness.get().filter(|slowness| slowness.thread == thread);
+        slowness.map_or(usual, |slowness| usual.max(slowness.until.min(since + slowness.delay)))
+    }
+}
+
+/// Serves the connections of a port, and never returns.
+async fn accept(api: &Arc<Api>, port: &Port, service: Service, stop: &watch::Sender<bool>) {
+    loop {
+        let socket = port.accept().await;
+        let connection = Connection::new(api, service, None, None, stop.subscribe());
+        spawn_local(connection::serve(Arc::clone(api), connection, socket, |_, _| {}));
+    }
+}

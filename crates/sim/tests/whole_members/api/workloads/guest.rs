@@ -1,0 +1,67 @@
+//! A user whose rights come and go. A call that begins and ends while they are revoked must not succeed.
+
+use std::rc::Rc;
+
+use etched_fuzz::Rng;
+use etched_proto::etcdserverpb as pb;
+use tokio::time::sleep;
+
+use super::super::client::{Client, Style, rpc};
+use super::super::history::{GUEST, SECRETS, Span};
+use super::super::plan::{below, millis};
+use super::super::world::World;
+use super::{keys, leases, watches};
+
+pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
+    if rng.chance(25) {
+        let client = Client::grpc(world, GUEST, rng);
+        return watches::run(&client, SECRETS, rng).await;
+    }
+    let client = Client::any(world, GUEST, rng);
+    let pause = millis(rng, &[200, 1000]);
+    let habits: Vec<usize> = (0..rng.pick(&[1, 4])).map(|_| rng.below(5)).collect();
+    for _ in 0..40 {
+        if world.is_over() {
+            break;
+        }
+        let before = world.history().rights;
+        let has_access = use_rights(&client, rng.pick(&habits), rng).await;
+        if before.denied_since.is_some() && before == world.history().rights {
+            assert!(!has_access, "a revoked permission is used");
+            world.count("denials", 1);
+        }
+        sleep(below(rng, pause)).await;
+    }
+}
+
+/// Makes one kind of call. Returns whether it has read or written a secret.
+async fn use_rights(client: &Client, kind: usize, rng: &mut Rng) -> bool {
+    let Span { key, end } = Span::prefix(SECRETS);
+    let secrets = pb::RangeRequest { key, range_end: end, ..Default::default() };
+    match kind {
+        0 => keys::put(client, SECRETS, 0, rng).await,
+        1 => list_keys_of_lease(client, rng).await,
+        2 => {
+            // Only the token matters for this call, and the client checks that.
+            let _ = client.call::<()>(&rpc::GRANT, &pb::LeaseGrantRequest { ttl: 2, id: 0 }).await;
+            false
+        }
+        3 if client.style != Style::Json => keys::range_stream(client, &secrets, rng).await.is_ok(),
+        _ => keys::range(client, &secrets).await.is_ok(),
+    }
+}
+
+async fn list_keys_of_lease(client: &Client, rng: &mut Rng) -> bool {
+    let (ids, is_auth_enabled) = {
+        let history = client.world.history();
+        let live = history.leases.iter().filter(|(_, lease)| lease.revoked.is_none());
+        (Vec::from_iter(live.map(|(id, _)| *id)), history.rights.is_auth_enabled)
+    };
+    if ids.is_empty() {
+        return false;
+    }
+    let keys = leases::time_to_live(client, rng.pick(&ids)).await;
+    let are_secrets = keys.iter().all(|key| key.starts_with(SECRETS.as_bytes()));
+    assert!(are_secrets || !is_auth_enabled, "TimeToLive shows a forbidden key: {keys:?}");
+    !keys.is_empty()
+}

@@ -1,0 +1,224 @@
+//! Clients that compete for a lock or an election.
+//!
+//! A winner's key must have become the oldest of its name, and must stay until its client releases it or its lease ends.
+//! Together, these rule out two holders. The key of an abandoned call must go, except in the cases of decision 0160.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etched_fuzz::Rng;
+use etched_proto::mvccpb::KeyValue;
+use etched_proto::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, ProclaimRequest, ResignRequest,
+};
+use etched_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
+use tokio::time::{Instant, sleep};
+
+use super::super::client::{APP, Client, Place, Reply, rpc};
+use super::super::history::{History, Span};
+use super::super::plan::{below, millis};
+use super::super::world::World;
+use super::leases::Session;
+
+pub(super) const ELECTION: &str = "election";
+/// In a healthy cluster, a member reacts to a message within this time.
+const REACTION: Duration = Duration::from_millis(400);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Contest {
+    Lock,
+    Election,
+}
+
+struct Candidate {
+    client: Rc<Client>,
+    contest: Contest,
+    name: &'static str,
+    lease: i64,
+    key: Bytes,
+    /// The periods of Unlock calls without a response.
+    lost_unlocks: Vec<Range<Instant>>,
+    /// Whether an earlier call may still be running at some member.
+    has_lost_call: bool,
+}
+
+/// A call that has not won.
+struct Loss {
+    began: Instant,
+    places: Vec<Place>,
+}
+
+pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
+    let client = Client::any(world, APP, rng);
+    let Some(session) = Session::open(&client, rng.pick(&[3, 10, 15, 15])).await else { return };
+    let name = match contest {
+        Contest::Lock => rng.pick(&["lock", "lock", "lock", "other"]),
+        Contest::Election => ELECTION,
+    };
+    let lease = session.id;
+    let key = format!("{name}/{lease:x}").into();
+    let lost_unlocks = Vec::new();
+    let mut candidate =
+        Candidate { client, contest, name, lease, key, lost_unlocks, has_lost_call: false };
+    let hold = millis(rng, &[20, 300, 300, 3000, 30_000]);
+    let patience = rng.pick(&[None, Some(100), Some(1500), Some(6000)]).map(Duration::from_millis);
+    for _ in 0..rng.pick(&[4, 15]) {
+        if world.is_over() || session.is_revoked() {
+            break;
+        }
+        match candidate.acquire(patience.map(|limit| below(rng, limit))).await {
+            Ok(won) => {
+                candidate.hold(&won, below(rng, hold), rng).await;
+                candidate.release(Some(&won)).await;
+            }
+            Err(_) if rng.chance(50) => candidate.has_lost_call = true,
+            Err(loss) => {
+                candidate.expect_cleanup(&loss).await;
+                candidate.has_lost_call = !world.is_healthy_since(loss.began);
+                candidate.release(None).await;
+            }
+        }
+        sleep(millis(rng, &[0, 0, 50, 500])).await;
+    }
+    session.close(rng).await;
+}
+
+impl Candidate {
+    /// Returns the key with which the call has won.
+    async fn acquire(&self, limit: Option<Duration>) -> Result<KeyValue, Loss> {
+        let world = &self.client.world;
+        let began = Instant::now();
+        let floor = world.history().seen;
+        let name = Bytes::from(self.name);
+        let lease = self.lease;
+        let (header, places) = match self.contest {
+            Contest::Lock => {
+                let request = LockRequest { name, lease };
+                let Reply { result, places } =
+                    self.client.call_within(&rpc::LOCK, &request, limit).await;
+                (result.map(|response: LockResponse| response.header), places)
+            }
+            Contest::Election => {
+                let request = CampaignRequest { name, lease, value: "candidate".into() };
+                let Reply { result, places } =
+                    self.client.call_within(&rpc::CAMPAIGN, &request, limit).await;
+                (result.map(|response: CampaignResponse| response.header), places)
+            }
+        };
+        let Ok(header) = header else { return Err(Loss { began, places }) };
+        let history = &mut *world.history();
+        let revision = history.observe(header, floor);
+        let won = history.get(&self.key, revision).expect("a winner has had its key");
+        let turn = self.turn_of(history, &won);
+        let is_in_time = |turn| history.deletion(&won).is_none_or(|deleted| turn < deleted);
+        assert!(turn.is_some_and(is_in_time), "a call wins before its turn: {won:?}");
+        self.client.log(format_args!("wins with {:?} from {}", won.key, won.create_revision));
+        world.count("wins", 1);
+        Ok(won)
+    }
+
+    /// The revision since which no key of the name is older than `own`.
+    fn turn_of(&self, history: &History, own: &KeyValue) -> Option<i64> {
+        let queue = history.range(&Span::prefix(&format!("{}/", self.name)), own.create_revision);
+        let mut older = queue.iter().filter(|kv| kv.create_revision < own.create_revision);
+        older.try_fold(own.create_revision, |turn, kv| Some(turn.max(history.deletion(kv)?)))
+    }
+
+    async fn hold(&self, won: &KeyValue, time: Duration, rng: &mut Rng) {
+        let world = &self.client.world;
+        let until = (Instant::now() + time).min(world.ends_at.get());
+        sleep(below(rng, until - Instant::now())).await;
+        if self.contest == Contest::Election && rng.chance(60) {
+            let request =
+                ProclaimRequest { leader: Some(self.leader(won)), value: "leader".into() };
+            let _ = self.client.call::<()>(&rpc::PROCLAIM, &request).await;
+        }
+        sleep(until - Instant::now()).await;
+        let history = world.history();
+        let Some(deleted) = history.deletion(won) else { return };
+        let has_expired =
+            history.leases[&self.lease].revoked.is_some_and(|it| it.revision == deleted);
+        let is_excused = has_expired || self.may_have_late_unlock();
+        assert!(is_excused, "a holder has lost its key: {:?}, revision {deleted}", won.key);
+    }
+
+    /// An Unlock that is delayed before it reaches its member can release a later lock.
+    fn may_have_late_unlock(&self) -> bool {
+        let delays = self.client.world.delays.borrow();
+        self.lost_unlocks.iter().any(|call| {
+            delays.iter().any(|delay| delay.start <= call.end + REACTION && call.start <= delay.end)
+        })
+    }
+
+    fn leader(&self, won: &KeyValue) -> LeaderKey {
+        let name = self.name.into();
+        LeaderKey { name, key: won.key.clone(), rev: won.create_revision, lease: self.lease }
+    }
+
+    /// Repeats the release until it succeeds.
+    async fn release(&mut self, won: Option<&KeyValue>) {
+        loop {
+            let began = Instant::now();
+            let result = match won.filter(|_| self.contest == Contest::Election) {
+                Some(won) => {
+                    let request = ResignRequest { leader: Some(self.leader(won)) };
+                    self.client.call::<()>(&rpc::RESIGN, &request).await
+                }
+                None => {
+                    self.client.call(&rpc::UNLOCK, &UnlockRequest { key: self.key.clone() }).await
+                }
+            };
+            if result.is_ok() {
+                break;
+            }
+            self.lost_unlocks.push(began..Instant::now());
+            sleep(Duration::from_millis(50)).await;
+        }
+        let is_released = won.is_none_or(|won| self.client.world.history().deletion(won).is_some());
+        assert!(is_released, "a released key stays: {:?}", self.key);
+    }
+
+    /// Waits until the key of a lost call is deleted, or until there is an excuse for it to stay.
+    async fn expect_cleanup(&self, loss: &Loss) {
+        let world = &self.client.world;
+        let left_at = Instant::now();
+        let Some((own, place)) = self.key_known_to_member(loss) else { return };
+        world.count("abandoned keys", 1);
+        loop {
+            sleep(REACTION).await;
+            let history = world.history();
+            let has_exited = world.machines[place.machine].exits.get() != place.process;
+            if history.deletion(&own).is_some() || has_exited {
+                return;
+            }
+            let turn_at = self.turn_of(&history, &own).map(|turn| history.time_of(turn));
+            let is_undisturbed = world.is_healthy_since(loss.began);
+            // After a fault, a member deletes a key only while an older one exists. After a snapshot, it may keep the key
+            // of a Campaign.
+            let must_go = match turn_at {
+                Some(turn_at) => is_undisturbed && turn_at > left_at + REACTION,
+                None => is_undisturbed || self.contest == Contest::Lock,
+            };
+            if !must_go {
+                return;
+            }
+            let is_overdue =
+                left_at.elapsed() > 3 * REACTION && world.is_healthy_since(Instant::now());
+            assert!(!is_overdue, "an abandoned key stays: {:?}, m{}", own.key, place.machine);
+        }
+    }
+
+    /// The key of a lost call, if no other call uses it and its member has learnt of its creation in time.
+    fn key_known_to_member(&self, loss: &Loss) -> Option<(KeyValue, Place)> {
+        let history = self.client.world.history();
+        let place = *loss.places.last()?;
+        let own = history.get(&self.key, history.revision())?;
+        let applied_at = history.applied_at(place.machine, own.create_revision)?;
+        let is_known = loss.began <= applied_at
+            && applied_at < loss.began + Duration::from_secs(5)
+            && applied_at.elapsed() > Duration::from_millis(50);
+        (is_known && own.version == 1 && !self.has_lost_call).then_some((own, place))
+    }
+}

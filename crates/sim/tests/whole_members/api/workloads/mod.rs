@@ -1,0 +1,38 @@
+//! What clients do, and what they check in the responses.
+
+pub(super) mod admin;
+mod guest;
+pub(super) mod keys;
+mod leases;
+mod locks;
+mod observe;
+mod watches;
+
+use std::rc::Rc;
+
+use etched_fuzz::Rng;
+
+use super::client::{APP, Client};
+use super::history::{KEYS, SECRETS};
+use super::plan::Workload;
+use super::world::World;
+
+pub(super) async fn run(world: &Rc<World>, workload: Workload, rng: &mut Rng) {
+    match workload {
+        Workload::Keys => keys::run(world, rng).await,
+        Workload::Watch => {
+            let client = Client::grpc(world, APP, rng);
+            watches::run(&client, rng.pick(&[KEYS, KEYS, SECRETS]), rng).await;
+        }
+        Workload::Lease => leases::run(world, rng).await,
+        Workload::Lock => locks::run(world, locks::Contest::Lock, rng).await,
+        Workload::Campaign => locks::run(world, locks::Contest::Election, rng).await,
+        Workload::Observe => observe::run(world, rng).await,
+        Workload::Guest => guest::run(world, rng).await,
+        Workload::ChangeRights => admin::change_rights(world, rng).await,
+        Workload::EnableAuth => admin::enable_auth(world, rng).await,
+        Workload::Compact => admin::compact(world, rng).await,
+        Workload::Defragment => admin::defragment(world, rng).await,
+        Workload::AddLearner => admin::add_learner(world, rng).await,
+    }
+}

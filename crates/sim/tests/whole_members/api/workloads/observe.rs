@@ -1,0 +1,61 @@
+//! An observer of the election. It must get only values that a leader has had, and must not stay with a former one.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use etched_fuzz::Rng;
+use etched_proto::mvccpb::KeyValue;
+use etched_proto::v3electionpb::{LeaderRequest, LeaderResponse};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::super::client::{APP, Client, Stream, check_error, rpc};
+use super::super::history::{History, Span};
+use super::super::world::World;
+use super::locks::ELECTION;
+
+/// In a healthy cluster, an observer learns of a change within this time.
+const PROMPT: Duration = Duration::from_secs(1);
+
+pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
+    let client = Client::grpc(world, APP, rng);
+    while !world.is_over() {
+        let mut stream = client.open(&rpc::OBSERVE).await;
+        stream.send(&LeaderRequest { name: ELECTION.into() }, true);
+        follow(world, stream).await;
+        sleep(PROMPT).await;
+    }
+}
+
+async fn follow(world: &World, mut stream: Stream) {
+    let mut last = None;
+    while !world.is_over() {
+        let began = Instant::now();
+        let before = world.history().revision();
+        let next = timeout(PROMPT, stream.next::<LeaderResponse>()).await;
+        let history = &mut *world.history();
+        match next {
+            Ok(Ok(Some(response))) => {
+                let revision = history.observe(response.header, 0);
+                let kv = response.kv.expect("a leader has a key");
+                let has_led = (kv.mod_revision..=revision)
+                    .any(|at| leader(history, at).as_ref() == Some(&kv));
+                assert!(has_led, "an observer gets a value that no leader had: {kv:?}");
+                world.count("observed leaders", 1);
+                last = Some(kv);
+            }
+            Ok(Ok(None)) => panic!("Observe ends without an error"),
+            Ok(Err(status)) => return check_error(&status),
+            Err(_) => {
+                let current = leader(history, history.revision());
+                let is_settled = current.is_some() && current == leader(history, before);
+                let is_stale = is_settled && current != last && world.is_healthy_since(began);
+                assert!(!is_stale, "an observer misses the leader: {current:?}");
+            }
+        }
+    }
+}
+
+fn leader(history: &History, revision: i64) -> Option<KeyValue> {
+    let queue = history.range(&Span::prefix(&format!("{ELECTION}/")), revision);
+    queue.into_iter().min_by_key(|kv| kv.create_revision)
+}
