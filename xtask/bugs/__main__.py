@@ -30,9 +30,10 @@ SIMULATIONS = {
     "membership": "simulated_clusters_outlast_the_loss_of_members",
     "members": "simulated_members_stay_equal_whatever_breaks",
     "operator": "simulated_operators_lose_nothing",
+    "api": "simulated_clients_get_what_is_promised",
 }
 # Without `--gate`, a finder tries the seeds from 1 to this one.
-SEEDS_MAX = {"membership": 1000, "members": 300, "operator": 100, "robust": 30}
+SEEDS_MAX = {"membership": 1000, "members": 300, "operator": 100, "api": 300, "robust": 30}
 # These suites can also fail by chance. So their failure counts only if its output has the text `says`.
 SUITES = ("robust", "crash", "etcd3")
 TESTS = ROOT / "compat-tests"

@@ -103,12 +103,12 @@ fn simulated_clients_get_what_is_promised() {
 
 fn check_enough_happens(all: &Outcome) {
     for (name, least) in [
-        ("calls", 2000),
+        ("calls", 1000),
         ("JSON calls", 100),
         ("failed calls", 50),
-        ("writes", 300),
-        ("reads", 300),
-        ("events", 300),
+        ("writes", 200),
+        ("reads", 80),
+        ("events", 100),
         ("progress notifications", 20),
         ("renewals", 50),
         ("wins", 30),

@@ -99,16 +99,25 @@ impl Plan {
         let mut actions = faults(&settings, &mut rng);
         let fault_times: Vec<Duration> = actions.iter().map(|action| action.at).collect();
         for workload in workloads(&settings, &mut rng) {
-            // Most bugs need a call that is in progress when a fault begins, or that comes soon afterwards.
-            let at = match !fault_times.is_empty() && rng.chance(60) {
-                true => (rng.pick(&fault_times) + below(&mut rng, Duration::from_secs(5)))
-                    .saturating_sub(Duration::from_secs(4)),
+            let at = match !fault_times.is_empty() && rng.chance(80) {
+                true => near_fault(workload, rng.pick(&fault_times), &mut rng),
                 false => below(&mut rng, LENGTH * 2 / 3),
             };
             actions.push(Action { at, kind: Kind::Workload(workload), seed: rng.next_u64() });
         }
         actions.sort_by_key(|action| action.at);
         Self { settings, actions }
+    }
+}
+
+/// Most bugs need a client that is busy when a fault begins, or a command that a faulty member misses.
+fn near_fault(workload: Workload, fault: Duration, rng: &mut Rng) -> Duration {
+    let distance = millis(rng, &[300, 1000, 3000]);
+    match workload {
+        Workload::ChangeRights | Workload::EnableAuth | Workload::Compact => {
+            fault + below(rng, distance)
+        }
+        _ => fault - below(rng, distance),
     }
 }
 

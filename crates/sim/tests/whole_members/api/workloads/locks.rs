@@ -62,7 +62,7 @@ pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
     let lost_unlocks = Vec::new();
     let mut candidate =
         Candidate { client, contest, name, lease, key, lost_unlocks, has_lost_call: false };
-    let hold = millis(rng, &[20, 300, 300, 3000, 30_000]);
+    let hold = millis(rng, &[20, 300, 1000, 3000, 40_000]);
     let patience = rng.pick(&[None, Some(100), Some(1500), Some(6000)]).map(Duration::from_millis);
     for _ in 0..rng.pick(&[4, 15]) {
         if world.is_over() || session.is_revoked() {
@@ -70,6 +70,7 @@ pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
         }
         match candidate.acquire(patience.map(|limit| below(rng, limit))).await {
             Ok(won) => {
+                let hold = if rng.chance(15) { Duration::from_secs(12) } else { hold };
                 candidate.hold(&won, below(rng, hold), rng).await;
                 candidate.release(Some(&won)).await;
             }
