@@ -41,6 +41,11 @@ type apiservers struct {
 	objects []object
 	text    []byte
 	began   time.Time
+	// caches has the watch cache of each connection, with -watch-cache.
+	caches []*watchCache
+
+	readsLock sync.Mutex
+	reads     histogram
 }
 
 // runKubernetes creates the objects that are missing, and then updates random ones at a rate. Latency is from when a
@@ -64,10 +69,15 @@ func runKubernetes(ctx context.Context, b *bench) error {
 	streams, err := b.watchAll(ctx, func(conn int) *pb.WatchCreateRequest {
 		prefix := resources[conn/members].prefix
 		return &pb.WatchCreateRequest{Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix)),
-			StartRevision: now + 1, PrevKv: true}
+			StartRevision: now + 1, PrevKv: !b.watchCache, ProgressNotify: b.watchCache}
 	})
 	if err != nil {
 		return err
+	}
+	if b.watchCache {
+		for _, s := range streams {
+			a.caches = append(a.caches, cacheOf(s, now))
+		}
 	}
 	heard := listen(streams)
 	a.began = heard.began
@@ -82,6 +92,8 @@ func runKubernetes(ctx context.Context, b *bench) error {
 			writes.failed(err)
 		}
 		b.report.Values["p99 of events, ms"] = events.latency.quantile(0.99).Seconds() * 1000
+		b.report.Values["p50 of reads, ms"] = a.reads.quantile(0.5).Seconds() * 1000
+		b.report.Values["p99 of reads, ms"] = a.reads.quantile(0.99).Seconds() * 1000
 		return writes
 	})
 }
@@ -102,31 +114,65 @@ func (a *apiservers) create(ctx context.Context) error {
 		if one.revision = revisions[one.key]; one.revision != 0 {
 			return nil
 		}
-		return a.write(ctx, a.connFor(worker, int(n)), int(n), 0)
+		return a.write(ctx, a.conns[a.connFor(worker, int(n))], int(n), 0)
 	}}).first
 }
 
-// connFor is the connection for an object, at the member of this worker.
-func (a *apiservers) connFor(worker, object int) *clientv3.Client {
+// connFor is the index of the connection for an object, at the member of this worker.
+func (a *apiservers) connFor(worker, object int) int {
 	members := len(a.endpoints)
-	return a.conns[object%len(resources)*members+worker%members]
+	return object%len(resources)*members + worker%members
 }
 
 func (a *apiservers) update(ctx context.Context, worker int, n int64, due time.Time) error {
 	number := int(a.mixed(n) % uint64(len(a.objects)))
-	one, conn := &a.objects[number], a.connFor(worker, number)
+	one := &a.objects[number]
+	conn := a.connFor(worker, number)
 	one.Lock()
 	defer one.Unlock()
 	if n%readEvery == 0 {
-		read, err := conn.Get(ctx, one.key)
-		if err != nil {
+		if err := a.timedRead(ctx, conn, one); err != nil {
 			return err
 		}
-		if len(read.Kvs) != 1 || read.Kvs[0].ModRevision != one.revision {
-			return fmt.Errorf("a read of %s does not show revision %d", one.key, one.revision)
-		}
 	}
-	return a.write(ctx, conn, number, due.Sub(a.began))
+	return a.write(ctx, a.conns[conn], number, due.Sub(a.began))
+}
+
+func (a *apiservers) timedRead(ctx context.Context, conn int, one *object) error {
+	read := a.readFromStore
+	if a.watchCache {
+		read = a.readFromCache
+	}
+	began := time.Now()
+	err := read(ctx, conn, one)
+	took := time.Since(began)
+	a.readsLock.Lock()
+	defer a.readsLock.Unlock()
+	a.reads.add(took)
+	return err
+}
+
+func (a *apiservers) readFromStore(ctx context.Context, conn int, one *object) error {
+	read, err := a.conns[conn].Get(ctx, one.key)
+	if err != nil {
+		return err
+	}
+	if len(read.Kvs) != 1 || read.Kvs[0].ModRevision != one.revision {
+		return fmt.Errorf("a read of %s does not show revision %d", one.key, one.revision)
+	}
+	return nil
+}
+
+// readFromCache gets the store's revision by reading a key that does not exist, and waits for the watch to reach it.
+func (a *apiservers) readFromCache(ctx context.Context, conn int, one *object) error {
+	read, err := a.conns[conn].Get(ctx, "/registry/")
+	if err != nil {
+		return err
+	}
+	if read.Header.Revision < one.revision {
+		return fmt.Errorf("a read shows revision %d after a write at %d", read.Header.Revision, one.revision)
+	}
+	return a.caches[conn].await(ctx, read.Header.Revision)
 }
 
 // write replaces an object if nobody else has changed it. The value begins with the time when it was due, for watchers.

@@ -65,7 +65,7 @@ type settings struct {
 	at                                  int
 	stall, deadline                     time.Duration
 	members                             string
-	losses, compact, text               bool
+	losses, compact, text, watchCache   bool
 	ranges, ttl                         int64
 	certificates, flood, peer           string
 }
@@ -184,6 +184,7 @@ func parse(command string, words []string) (*settings, error) {
 	f.StringVar(&s.flood, "flood", "all", "quiet, flood: small, large, lists, compares, or all together")
 	f.StringVar(&s.peer, "peer", "", "learner: its peer URL; joined: the endpoint of another member")
 	f.BoolVar(&s.text, "text", false, "fill: the values are text, like objects of Kubernetes")
+	f.BoolVar(&s.watchCache, "watch-cache", false, "kubernetes: as in 1.38, watches have no prev_kv, and reads wait for them")
 	f.DurationVar(&s.deadline, "deadline", 10*time.Minute, "when all of it is given up")
 	if err := f.Parse(words); err != nil {
 		return nil, err

@@ -20,6 +20,8 @@ type stream struct {
 	calls   grpc.ClientStream
 	message message
 	latency histogram
+	// onRevision, if set, gets the revision that the watcher has reached after each message of follow.
+	onRevision func(int64)
 }
 
 // openStreams begins the streams, spread over the connections.
@@ -163,16 +165,23 @@ func listen(streams []*stream) *audience {
 // follow takes what the stream sends, to its end, which is an error of its own. An event without a value is a deletion.
 func (s *stream) follow(began time.Time, received *atomic.Int64) error {
 	for {
-		events := int64(0)
+		var events, reached int64
 		err := s.receive(func(e event) error {
+			reached = e.revision
 			if len(e.value) > 0 {
 				s.latency.add(time.Since(began) - time.Duration(binary.LittleEndian.Uint64(e.value)))
 			}
 			events++
 			return nil
 		})
+		if err == nil && events == 0 { // a progress notification
+			reached, err = revisionOf(s.message.bytes)
+		}
 		if err != nil {
 			return err
+		}
+		if s.onRevision != nil {
+			s.onRevision(reached)
 		}
 		received.Add(events)
 	}

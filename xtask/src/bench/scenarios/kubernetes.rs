@@ -29,6 +29,22 @@ pub(super) const GROUP: Group = Group {
     )],
 };
 
+/// The same load in the shape of Kubernetes 1.38.
+pub(super) const WATCH_CACHE: Group = Group {
+    name: "watch-cache",
+    many_clients: false,
+    prepare,
+    scenarios: &[scenario(
+        "watch-cache",
+        "3 members, mutual TLS: watches without prev_kv, and consistent reads that wait for them",
+        &[
+            target("p50 of reads at 100/s", RatioAtMost(1.0)),
+            target("p50 of reads at 500/s", RatioAtMost(1.0)),
+        ],
+        cached_reads,
+    )],
+};
+
 const MEMBERS: usize = 3;
 const OBJECTS: u64 = 6000;
 /// Each rate (0 is as fast as the clients can), its name in figures, and its time as a part of [`Scale::kubernetes_seconds`](super::Scale).
@@ -48,13 +64,13 @@ fn prepare(run: &mut Run) -> Result<(), String> {
     tools::run(make)?;
     run.store.use_tls();
     run.store.start_cluster(MEMBERS)?;
-    offer(run, PACED_CLIENTS, 500, 1.0).map(drop)
+    offer(run, PACED_CLIENTS, 500, 1.0, "").map(drop)
 }
 
 fn writes(run: &mut Run) -> Result<(), String> {
     for (rate, name, share) in RATES {
         let clients = if rate == 0 { FULL_RATE_CLIENTS } else { PACED_CLIENTS };
-        let report = offer(run, clients, rate, run.scale.kubernetes_seconds as f64 * share)?;
+        let report = offer(run, clients, rate, run.scale.kubernetes_seconds as f64 * share, "")?;
         let part = report.last()?;
         let figures = [
             ("CPU per write", "us", part.each(part.server_cpu_seconds)),
@@ -71,7 +87,7 @@ fn writes(run: &mut Run) -> Result<(), String> {
             add_leader(run, &report, "")?;
         }
     }
-    let report = offer(run, QUEUED_CLIENTS, 0, run.scale.kubernetes_seconds as f64)?;
+    let report = offer(run, QUEUED_CLIENTS, 0, run.scale.kubernetes_seconds as f64, "")?;
     let part = report.last()?;
     let suffix = format!(", {QUEUED_CLIENTS} clients");
     run.add(
@@ -80,6 +96,24 @@ fn writes(run: &mut Run) -> Result<(), String> {
         part.each(part.server_cpu_seconds),
     );
     add_leader(run, &report, &suffix)
+}
+
+fn cached_reads(run: &mut Run) -> Result<(), String> {
+    let seconds = run.scale.kubernetes_seconds as f64;
+    for rate in [100, 500] {
+        let report = offer(run, PACED_CLIENTS, rate, seconds, " -watch-cache")?;
+        let part = report.last()?;
+        let figures = [
+            ("CPU per write", "us", part.each(part.server_cpu_seconds)),
+            ("p50 of reads", "ms", report.value("p50 of reads, ms")?),
+            ("p99 of reads", "ms", report.value("p99 of reads, ms")?),
+            ("peak memory", "MiB", part.memory_peak / MEBIBYTE),
+        ];
+        for (figure, unit, value) in figures {
+            run.add(format!("{figure} at {rate}/s"), unit, value);
+        }
+    }
+    Ok(())
 }
 
 /// Adds the leader's CPU time per write. etcd's threads have no fixed roles, so each etched thread is compared with
@@ -107,10 +141,10 @@ fn add_leader(run: &mut Run, report: &Report, suffix: &str) -> Result<(), String
 
 /// Each rate visits the objects in a different order, so that it does not benefit from caches warmed by the previous
 /// rate.
-fn offer(run: &Run, clients: u64, rate: u64, seconds: f64) -> Result<Report, String> {
+fn offer(run: &Run, clients: u64, rate: u64, seconds: f64, flags: &str) -> Result<Report, String> {
     let connections = 3 * MEMBERS;
     let seed = rate as f64 * seconds;
     run.load(&format!(
-        "kubernetes -clients={clients} -conns={connections} -keys={OBJECTS} -rate={rate} -seconds={seconds} -seed={seed:.0}"
+        "kubernetes -clients={clients} -conns={connections} -keys={OBJECTS} -rate={rate} -seconds={seconds} -seed={seed:.0}{flags}"
     ))
 }

@@ -76,8 +76,9 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 17] = [
+pub(super) const GROUPS: [Group; 18] = [
     kubernetes::GROUP,
+    kubernetes::WATCH_CACHE,
     start::GROUP,
     durability::GROUP,
     small::GROUP,
