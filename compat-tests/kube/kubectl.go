@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
+	"time"
 )
 
 // Said is what a run of kubectl printed and how it ended.
@@ -47,7 +48,12 @@ func (c *Case) Fails(want, input string, args ...string) {
 
 func (c *Case) kubectl(input string, args ...string) Said {
 	c.Helper()
-	ctx, cancel := context.WithTimeout(c.T.Context(), Deadline)
+	return c.kubectlWithin(Deadline, input, args...)
+}
+
+func (c *Case) kubectlWithin(limit time.Duration, input string, args ...string) Said {
+	c.Helper()
+	ctx, cancel := context.WithTimeout(c.T.Context(), limit)
 	defer cancel()
 	command := exec.CommandContext(ctx, program("kubectl"), append([]string{
 		"--server=https://" + c.Apiserver().Address, "--namespace=" + c.Namespace,

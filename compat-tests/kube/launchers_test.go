@@ -1,7 +1,8 @@
 package kube
 
 // The recipes in TESTING.md for tools that start etcd themselves. The tools are imitated, because compiling them takes
-// minutes: the flags and the checks are those of controller-runtime's package internal/testing.
+// minutes: the flags and the checks are those of controller-runtime's package internal/testing. The benchmark in
+// load_envtest_test.go follows the recipe with the real envtest.
 
 import (
 	"net/http"

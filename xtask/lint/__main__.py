@@ -17,6 +17,8 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 TOOLS = ROOT / "target" / "compat" / "venv-lint"
+# go vet would compile client-go for this module, which takes minutes. Only a benchmark builds it.
+NOT_VETTED = ROOT / "compat-tests" / "kube" / "envtest"
 # A line in which go vet names a place.
 FINDING = re.compile(r"(?:\./)?([^\s:]+\.go):\d+")
 
@@ -78,7 +80,7 @@ def checks() -> Iterator[tuple[str, str]]:
     """The name of each check, and its complaints."""
     if go := new_files(".go"):
         yield "gofmt", run("gofmt", "-d", *go)[1]
-    for folder, files in by_folder(go):
+    for folder, files in by_folder([file for file in go if file.parent != NOT_VETTED]):
         yield f"go vet {folder.relative_to(ROOT)}", vet(folder, files)
     if python := new_files(".py"):
         install_tools()
