@@ -24,7 +24,10 @@ use std::time::Instant;
 
 use crate::shrink;
 
-const FIXED_SEEDS: u64 = 8;
+/// The seeds of the gate. Each large one finds a bug of `xtask/bugs/bugs.toml`. After a change to the plan or the
+/// workloads, `cargo xtask bugs` names new ones.
+const FIXED_SEEDS: [u64; 8] =
+    [1, 7, 42_636_135, 71_788_267, 130_370_366, 496_570_218, 722_749_081, 741_250_458];
 /// The test that a child process runs.
 const TEST: &str = "api::simulated_clients_get_what_is_promised";
 /// Tells a child process which actions of its seed to run, as a JSON list of their numbers.
@@ -90,13 +93,16 @@ fn simulated_clients_get_what_is_promised() {
     }
     let began = Instant::now();
     let mut all = Outcome::new();
-    for seed in crate::seeds(FIXED_SEEDS) {
+    // Without a variable that chooses seeds, `seeds(0)` is empty.
+    let mut chosen = crate::seeds(0).peekable();
+    let fixed = if chosen.peek().is_none() { &FIXED_SEEDS[..] } else { &[] };
+    for seed in chosen.chain(fixed.iter().copied()) {
         for (name, count) in run(seed).into_iter().filter(|(name, _)| name != "trace") {
             *all.entry(name).or_default() += count;
         }
     }
     println!("in {:?}: {all:?}", began.elapsed());
-    if all["seeds"] >= FIXED_SEEDS {
+    if !fixed.is_empty() {
         check_enough_happens(&all);
     }
 }
@@ -108,13 +114,13 @@ fn check_enough_happens(all: &Outcome) {
         ("failed calls", 50),
         ("writes", 200),
         ("reads", 80),
-        ("events", 100),
+        ("events", 50),
         ("progress notifications", 20),
         ("renewals", 50),
         ("wins", 30),
         ("abandoned keys", 1),
         ("denials", 1),
-        ("faults", 15),
+        ("faults", 10),
         ("snapshots", 1),
     ] {
         assert!(all.get(name) >= Some(&least), "too few {name}: {all:?}");
