@@ -42,8 +42,8 @@ pub struct Options {
     /// Minimum TTL in seconds, see [`crate::min_ttl`]. As in etcd, it must be the same on all members, because it
     /// affects what apply stores.
     pub min_ttl: i64,
-    /// Time between two checkpoints of one lease; shorter leases have none. None without feature gate LeaseCheckpoint:
-    /// [`Lessor::due_checkpoints`] then returns nothing.
+    /// Interval between checkpoints of a lease. Leases with a shorter TTL are not checkpointed. `None` if the
+    /// LeaseCheckpoint feature gate is off, in which case [`Lessor::due_checkpoints`] returns nothing.
     pub checkpoints: Option<Duration>,
 }
 
@@ -161,7 +161,7 @@ pub struct Lessor {
     expiry_delay: u64,
     /// See [`Self::set_expiry_limit`].
     expiry_limit: u64,
-    /// The time up to which [`Self::expired`] has offered leases. It never goes back.
+    /// The cutoff used by the last call to [`Self::expired`]. It never decreases.
     expiry_cutoff: u64,
     /// The time of the last call of [`Self::record_running`].
     last_running_at: Option<u64>,
@@ -407,8 +407,8 @@ impl Lessor {
         }
     }
 
-    /// Leases with an expiry up to this time have expired. Includes delay and limit, but never excludes a lease that
-    /// [`Self::expired`] has offered.
+    /// Returns the time up to which leases count as expired, taking the expiry delay and limit into account. The cutoff
+    /// never decreases, so a lease returned by [`Self::expired`] stays expired.
     fn expiry_cutoff(&self, now: Duration) -> u64 {
         nanos(now).saturating_sub(self.expiry_delay).min(self.expiry_limit).max(self.expiry_cutoff)
     }
@@ -438,7 +438,7 @@ impl Lessor {
         ids
     }
 
-    /// Whether the last call of [`Self::expired`] has left expired leases for the next one.
+    /// Returns whether expired leases remain that the last call to [`Self::expired`] did not return.
     pub fn has_more_expired(&self) -> bool {
         self.expiring.next_due().is_some_and(|at| at <= self.expiry_cutoff)
     }
@@ -619,7 +619,7 @@ fn spread(expiries: &mut [(u64, i64)]) {
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// Nanoseconds since the caller's start; 584 years fit, the largest TTL is 285.
+/// Converts a time to nanoseconds. A `u64` holds 584 years, and the maximum TTL is 285 years.
 fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(FOREVER)
 }

@@ -43,7 +43,7 @@ pub const TTL_MAX: i64 = 9_000_000_000;
 /// How often the leader asks for expired leases.
 pub const EXPIRY_PASS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// After a full pass, the leader asks again after this time, because more leases have expired already.
+/// Delay before the next expiry pass if the previous one reached its limit and left expired leases behind.
 pub const FULL_PASS_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of leases in one pass. With [`FULL_PASS_INTERVAL`], this allows 50,000 revocations per second (etcd's

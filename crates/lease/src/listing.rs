@@ -20,7 +20,8 @@ impl Listing {
         self.leases.len()
     }
 
-    /// The ids, by expiry and then by id; by id alone when the lessor was not primary.
+    /// Returns the lease ids, sorted by expiry and then by id. If the lessor was not primary, they are sorted by id
+    /// only.
     pub fn ids(mut self) -> Vec<i64> {
         self.leases.sort_unstable();
         self.leases.into_iter().map(|(_, id)| id).collect()

@@ -84,8 +84,8 @@ pub(crate) fn start_as(
     start(disk, &open, config, &ReceivedSnapshots::default())
 }
 
-/// Runs the member's threads until `work` ends. Then stops the member, if its disk still works. `work` gets a message
-/// when a thread ends before that.
+/// Runs the member's threads until `work` returns, then stops the member if its disk still works. The receiver passed
+/// to `work` is notified if a thread exits early.
 pub fn with_member<D: Disk, T>(
     booted: MemberParts<D>,
     work: impl AsyncFnOnce(Arc<MemberState>, watch::Receiver<bool>) -> T,
@@ -141,7 +141,7 @@ pub async fn propose(
     Some(outcome.revision)
 }
 
-/// The parts of a member that only its own crate and tests may change.
+/// Internal parts of a member, exposed so that tests can modify them.
 pub struct Internals<'m> {
     pub lessor: &'m parking_lot::Mutex<etched_lease::Lessor>,
     pub storage: &'m Arc<etched_storage::Storage>,

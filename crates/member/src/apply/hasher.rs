@@ -14,7 +14,7 @@ use crate::state::member::MemberState;
 #[derive(Debug)]
 pub(crate) struct Hasher {
     is_enabled: bool,
-    /// The sum over the ids of all leases.
+    /// The wrapping sum of the hashed ids of all leases.
     lease_sum: u64,
     /// The revision of users and roles; 0 while authentication is off.
     auth_revision: u64,
@@ -81,7 +81,8 @@ impl Hasher {
 
     /// Called before a valid change of the members is applied.
     pub(crate) fn before_conf_change(state: &MemberState, index: u64, change: &ConfChange) {
-        // `--force-new-cluster` makes removals without an id. Those members are meant to join again.
+        // Removals created by `--force-new-cluster` have no request id. They are not recorded, because those members
+        // are expected to rejoin.
         if change.kind != ConfChangeKind::RemoveNode || change.id == 0 {
             return;
         }
@@ -127,7 +128,7 @@ impl Hasher {
     }
 }
 
-/// The state of a store that was never written.
+/// The state hash of an empty store.
 pub(crate) const EMPTY_STATE: u32 = state(1, 0, 0);
 
 const fn state(revision: i64, users: u64, leases: u64) -> u32 {

@@ -81,7 +81,7 @@ pub struct Journal {
 }
 
 impl Apply {
-    /// The store of `applier` is at `applied`.
+    /// Creates the apply state. `applied` is the last entry that the store of `applier` contains.
     pub(crate) fn new(
         applier: Applier,
         member: Arc<MemberState>,
@@ -181,7 +181,7 @@ impl Apply {
         Ok(result)
     }
 
-    /// Runs `work`, which applies `entry`. An entry from before this start is not logged again.
+    /// Runs `work`, which applies `entry`. Logging is suppressed for entries that are replayed at startup.
     fn apply_entry_with<T>(
         &mut self,
         entry: &Entry,

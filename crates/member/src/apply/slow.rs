@@ -37,8 +37,8 @@ impl AppliedEntry<'_> {
         );
     }
 
-    /// Logs that apply refused the request. A client can cause many such lines, so the request becomes text only when
-    /// the line is written.
+    /// Logs that apply rejected the request. A client can trigger this often, so the request is formatted only if the
+    /// message is actually logged.
     #[cold]
     pub(crate) fn report_failed(&self, error: &Error) {
         if self.repeats_creation_of_root(error) {
@@ -53,7 +53,8 @@ impl AppliedEntry<'_> {
         );
     }
 
-    /// All members of a new cluster try to create the root user, and only one can be the first.
+    /// Returns whether the error comes from losing the race to create the root user, which all members of a new cluster
+    /// attempt.
     fn repeats_creation_of_root(&self, error: &Error) -> bool {
         let steps =
             [RequestKind::AuthUserAdd, RequestKind::AuthUserGrantRole, RequestKind::AuthEnable];

@@ -36,7 +36,7 @@ pub(crate) enum Job {
     Entries(Vec<Entry>),
     /// See [`Event::Flushed`].
     Flushed(Revision),
-    /// A compaction may be able to go on.
+    /// Ends the pause between compaction slices, because the compaction may no longer be blocked.
     Sweep,
 }
 
@@ -55,7 +55,7 @@ struct Queue {
     should_stop: AtomicBool,
 }
 
-/// Apply, and the jobs that were taken for it.
+/// The apply state and its buffer of dequeued jobs.
 pub(crate) struct State {
     pub(crate) apply: Apply,
     /// Empty between turns; kept to reuse its allocation.
@@ -110,7 +110,7 @@ impl ApplyThread {
         !self.queue.jobs.is_empty() || self.lock().apply.next_sweep().is_some_and(is_due)
     }
 
-    /// Ends the apply thread after its present batch. The next start applies the other entries.
+    /// Stops the apply thread after its current batch. The remaining entries are applied at the next startup.
     pub(crate) fn close(mut self) {
         self.queue.stop();
         if let Some(thread) = self.thread.take() {
@@ -133,7 +133,7 @@ impl Queue {
             let mut state = self.run_jobs()?;
             state.apply.sweep_if_due()?;
             let next_sweep = state.apply.next_sweep();
-            // Fair, because the raft thread may wait with a membership change.
+            // Unlock fairly, because the raft thread may be waiting to apply a membership change.
             MutexGuard::unlock_fair(state);
             if !self.should_stop.load(Ordering::Acquire) {
                 self.jobs.wait(next_sweep);

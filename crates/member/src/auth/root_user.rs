@@ -21,10 +21,10 @@ use crate::state::member::MemberState;
 /// The name of the root user and of its role, as in etcd.
 const ROOT: &str = "root";
 
-/// Checks the password of root, if there is one. Only a new store needs it.
+/// Validates the root password, if one is configured. Only a new store uses it.
 ///
 /// # Errors
-/// Why it cannot be a password.
+/// The password is unreadable, empty or too long.
 pub fn check(config: &Config) -> Result<(), StartError> {
     if config.root_password.is_some() { password(config).map(drop) } else { Ok(()) }
 }

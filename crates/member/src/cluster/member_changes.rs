@@ -86,8 +86,8 @@ pub(crate) async fn remove_with_context(
     if member.leader().is_some_and(|leader| leader.get() == id)
         && let Some(next) = next_leader(member, id)
     {
-        // A leader first hands over its leadership. Otherwise no client could write for an election timeout. If no
-        // other member takes over, the leader is removed all the same.
+        // Transfer leadership before removing the leader. Otherwise writes would stall for an election timeout. If the
+        // transfer fails, the leader is removed anyway.
         if peers::transfer_leadership(member, next, member.config.election_timeout).await {
             // A new leader that runs etcd drops membership changes until it has applied all entries of its log.
             let _ = member.wait_for_linearizable_read().await;
@@ -146,7 +146,7 @@ async fn promote_locally(member: &MemberState, id: u64) -> Result<Vec<Member>, E
     propose(member, ConfChangeKind::AddNode, id, conf_change::promotion_context(id)).await
 }
 
-/// The voting members. A member that has ever started has a name.
+/// Counts the voting members. A member counts as started if it has published a name.
 struct Voters {
     all: usize,
     started: usize,

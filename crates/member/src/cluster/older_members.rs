@@ -41,10 +41,11 @@ impl MemberState {
         self.allows_older_members() || self.has_nospace_alarm()
     }
 
-    /// Refuses what apply would refuse, or makes an entry that has the same effect in all releases.
+    /// Checks a request before it is proposed. Rejects it if apply would, and otherwise builds an entry that has the
+    /// same effect in all releases.
     ///
-    /// A change of the permissions after this check does not matter: the entry has the revision of the auth store, so all
-    /// members then refuse it.
+    /// A permission change after this check is harmless. The entry carries the auth revision, so all members then
+    /// reject it.
     pub(crate) async fn prepare_checked(
         &self,
         id: u64,
@@ -64,7 +65,7 @@ impl MemberState {
                 return Ok(Prepared::Entry { data, has_guard: false });
             };
             let asked = permission_for(&request).filter(|_| self.auth.is_enabled());
-            // During an alarm, etcd 3.5 does not look at that revision either.
+            // During an alarm, etcd 3.5 does not check the entry's auth revision either.
             let is_only_check = asked.is_some() && self.has_alarm_in_3_5();
             let alarm = alarm_error(&self.cluster(), &request);
             let refusal = alarm.or_else(|| self.auth.authorize(&caller, asked?, self).err());
@@ -98,7 +99,8 @@ impl MemberState {
         self.allows_etcd_3_5() && !self.cluster().alarms.is_empty()
     }
 
-    /// Called when apply has refused an entry. Notices if an older member may have applied it.
+    /// Called when apply rejects an entry. Triggers a hash comparison, or logs an error, if an older member may have
+    /// applied the entry.
     pub(crate) fn check_disputed_refusal(&self, entry: &Entry, caller: &Caller, error: Error) {
         if !self.allows_older_members() {
             return;
@@ -155,10 +157,12 @@ fn lacks_guard(request: &Request) -> bool {
     !(txn.success.ends_with(&guard.success) && txn.failure.ends_with(&guard.failure))
 }
 
-/// One more operation for each branch of a transaction that reads at a revision.
+/// Builds an extra operation for each branch of a transaction that reads at a specific revision. The operation repeats
+/// those reads in a nested transaction.
 ///
-/// An older member drops the reads of a branch unless its own client waits, so it would write although such a read fails.
-/// It keeps the reads of a nested transaction. A check before the proposal would not do, because a compaction can follow it.
+/// An older member skips the reads of a branch unless it serves the client, so it would apply the writes even if a read
+/// fails. It does not skip reads in a nested transaction. Checking before the proposal is not enough, because a
+/// compaction can follow the check.
 fn guard(request: &Request) -> Option<pb::TxnRequest> {
     let Request::Txn(txn) = request else { return None };
     let op = |request| pb::RequestOp { request: Some(request) };

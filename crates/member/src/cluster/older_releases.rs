@@ -42,7 +42,7 @@ enum Reason {
 /// # Errors
 /// Why the data of both members could diverge, and what to do.
 pub fn check(name: &str, release: &str, own: ClusterConditions) -> Result<(), UnsafeRelease> {
-    // A member of etched that holds the cluster version adds this suffix.
+    // An etched member with the `HoldClusterVersion` gate adds this suffix.
     let version = Version::parse(release).filter(|_| !release.ends_with("+held"));
     let Some(version) = version else { return Ok(()) };
     if let Some(reason) = reason(version, own) {

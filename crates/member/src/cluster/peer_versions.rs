@@ -42,7 +42,7 @@ pub enum PeerReleases {
     SomeOlder,
 }
 
-/// Asks all other members at once. Only a recent etched names itself in its response.
+/// Queries all peers concurrently. Only recent etched releases identify themselves in a response header.
 pub async fn peer_releases(state: &MemberState, timeout: Duration) -> PeerReleases {
     let release = async |member: &Member| {
         // A verified client would reject etcd's response while the raft streams are not open yet.

@@ -11,7 +11,8 @@ use tracing::dispatcher::{self, Dispatch};
 
 use crate::state::member::MemberState;
 
-// A command in a log has a placeholder for its endpoint. Without one, it would act on the cluster of the reader's shell.
+// Logged commands contain an endpoint placeholder. Without it, a pasted command would act on whichever cluster the
+// operator's shell is configured for.
 const NOSPACE_ADVICE: &str = "raise --quota-backend-bytes, or make space on a full disk, or delete keys and discard old \
                               revisions for good with etcdctl compact REVISION --endpoints=MEMBER_URL. Only if the alarm then \
                               stays, run etcdctl defrag --endpoints=MEMBER_URL and etcdctl alarm disarm --endpoints=MEMBER_URL";

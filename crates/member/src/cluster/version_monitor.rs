@@ -29,7 +29,7 @@ const VERSION_INTERVAL: Duration = Duration::from_secs(4);
 /// On the leader, updates the cluster version when the versions of the members change.
 pub(crate) async fn watch_version(config: &Config, proposer: Proposer<'_>) {
     loop {
-        // A new cluster has its version as soon as it has a leader.
+        // Also wake on election, so that a new cluster gets its version as soon as it has a leader.
         let _ = tokio::time::timeout(VERSION_INTERVAL, proposer.became_leader()).await;
         if proposer.is_leader() {
             update(proposer, member_versions(config, proposer).await).await;

@@ -41,7 +41,7 @@ struct RenewLeasesResponse {
     /// The TTLs of the other leases, in the order of the request.
     #[prost(sint64, repeated, tag = "1001")]
     others: Vec<i64>,
-    /// As in the request.
+    /// Echoes `is_batch` from the request.
     #[prost(bool, tag = "1002")]
     is_batch: bool,
 }

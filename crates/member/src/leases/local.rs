@@ -81,7 +81,7 @@ pub async fn renew_one(member: &MemberState, id: i64) -> Result<i64, Error> {
         if let [Some(ttl)] = renew(member, &[id]).await?[..] {
             return Ok(ttl);
         }
-        // After the pause, the lease may be granted or its checkpoint cleared.
+        // By the next attempt, a pending grant or checkpoint reset may have been applied.
         let _ = tokio::time::timeout(RETRY_INTERVAL, revoked).await;
     }
 }

@@ -28,7 +28,7 @@ pub async fn run(member: Arc<MemberState>, number: usize) {
     pulse(&member, number, false, None).await;
 }
 
-/// As [`run`], but only while a lease is near its end. Another thread must call [`run`].
+/// Like [`run`], but suspends the pulse while no lease is close to expiry. Another thread must call [`run`].
 pub async fn run_on_demand(member: Arc<MemberState>, number: usize) {
     let mut last = None;
     loop {
@@ -38,7 +38,7 @@ pub async fn run_on_demand(member: Arc<MemberState>, number: usize) {
 }
 
 struct Rest {
-    /// Gets the time that counts as the thread's last pulse.
+    /// Resumes the pulse. The value is the time to use as the thread's last pulse.
     woken: oneshot::Receiver<Duration>,
 }
 
@@ -54,8 +54,8 @@ async fn pulse(
             let mut lessor = local::lock_lessor(&member.leases).await;
             lessor.record_running(member.now());
             let has_leases = lessor.is_primary() && lessor.lease_count() > 0;
-            // The thread has read what arrived before its last pulse. That is two intervals old at the next pulse. With
-            // a third one, a timer that is a little late delays no lease.
+            // The thread has read every renewal that arrived before its previous pulse, which will be two intervals old
+            // at the next pulse. The third interval is slack, so that a slightly late timer does not delay expiry.
             let mut limits = member.leases.expiry_limits.lock();
             limits[number] = has_leases.then(|| last.unwrap_or(now) + 3 * INTERVAL);
             let mut resting = member.leases.resting_pulses.lock();
@@ -69,7 +69,8 @@ async fn pulse(
                 limits[number] = None;
                 return Rest { woken };
             }
-            // Without leases there is a limit too, because a grant and a pause may come before the next pulse.
+            // Set a limit even without leases, because a lease may be granted and the process paused before the next
+            // pulse.
             let idle = now + EXPIRY_PASS_INTERVAL + 3 * INTERVAL;
             lessor.set_expiry_limit(limits.iter().flatten().min().copied().or(Some(idle)));
             has_leases
@@ -78,7 +79,7 @@ async fn pulse(
         if has_leases {
             tokio::time::sleep(INTERVAL).await;
         } else {
-            // A new lease lasts longer than this pause.
+            // A newly granted lease cannot expire during this sleep.
             tokio::time::sleep_until(member.job_ticker().last_tick_within(EXPIRY_PASS_INTERVAL))
                 .await;
         }

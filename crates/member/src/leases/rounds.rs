@@ -64,7 +64,7 @@ async fn run(member: Arc<MemberState>) {
             batch.extend(member.leases.renewals.lock().take(is_older));
         }
         let mut batch = batch.into_iter();
-        // A stream may be gone, and needs no result then.
+        // Send errors are ignored, because a closed stream needs no result.
         match result {
             Ok(renewed) => {
                 // If the round had a single lease, its result applies to every renewal of that lease.
@@ -87,7 +87,8 @@ async fn run(member: Arc<MemberState>) {
     }
 }
 
-/// Takes the leases for the next round, and their renewals. None if there are none: then the task must end.
+/// Dequeues the lease ids and renewals for the next round. Returns `None` if the queue is empty, in which case the
+/// calling task must exit.
 fn next_batch(leases: &Leases, raft: &RaftHandle) -> Option<(Vec<i64>, Vec<Renewal>)> {
     let mut queue = leases.renewals.lock();
     let (most, _) = limits(raft, &queue);

@@ -48,11 +48,11 @@ pub struct Renewed {
     pub revision: i64,
 }
 
-/// The renewals of one stream. Only for network threads.
+/// The pending renewals of one stream. Must be used on a network thread.
 pub struct Renewals {
     member: Arc<MemberState>,
     waiting: VecDeque<PendingRenewal>,
-    /// The number of the first one in `waiting`.
+    /// Sequence number of the first renewal in `waiting`.
     first: u64,
     /// How many in `waiting` are [`State::Responded`].
     out_of_order: usize,
@@ -79,7 +79,7 @@ enum State {
         at: Instant,
     },
     Failed(Error),
-    /// Answered before an earlier renewal.
+    /// The response was sent out of order, while an earlier renewal was still pending.
     Responded,
 }
 
@@ -135,7 +135,8 @@ impl Renewals {
                         .flatten()
                 }
                 Some(lessor) => {
-                    // The lease must not expire while its renewal waits for a round. The round has the result.
+                    // Extend the lease now, so that it cannot expire while the renewal is queued. The response uses the
+                    // result of the round.
                     let _ = lessor.renew(*id, member.now());
                     None
                 }

@@ -111,7 +111,7 @@ impl Phase {
             {
                 self.with(impairment, holds)
             }
-            // The other reasons make a stop shorter, so they replace a request.
+            // The other reasons lead to a faster shutdown, so they override a requested stop.
             (_, Stop(reason))
                 if matches!(self.stop_reason(), None | Some(StopReason::Requested)) =>
             {
@@ -137,7 +137,8 @@ impl Phase {
         self.impairments().0 & (1 << impairment as u8) != 0
     }
 
-    /// Whether the cluster has committed this member's name and URLs in this run, or in one that a snapshot has ended.
+    /// Returns whether the cluster has committed this member's name and URLs, either in this run or before a restart to
+    /// install a snapshot.
     pub fn is_published(self) -> bool {
         match self {
             Self::Stopping { is_published, .. } => is_published,
@@ -183,7 +184,7 @@ impl Phase {
         .sample(&format!("reason=\"{reason}\",state=\"{state}\""), 1);
     }
 
-    /// The labels of the state and of its reason, and what follows "this member" in a sentence.
+    /// Returns the state label, the reason label, and a phrase that completes the sentence "this member ...".
     fn describe(self) -> (&'static str, &'static str, &'static str) {
         let (state, (reason, sentence)) = match self {
             Self::Starting => ("starting", ("", "is starting")),
@@ -207,7 +208,7 @@ impl fmt::Display for Phase {
 }
 
 impl WaitReason {
-    /// The label of the metrics.
+    /// Returns the metric label for this reason.
     pub const fn name(self) -> &'static str {
         self.describe().0
     }

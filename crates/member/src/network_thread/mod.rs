@@ -41,15 +41,15 @@ pub struct Mailbox {
     has_outcomes: Notify,
 }
 
-/// Events that wait for the other tasks of the thread to run.
+/// Events that are buffered until the thread's other ready tasks have run.
 #[derive(Debug, Default)]
 struct Outgoing {
     events: Vec<Event>,
-    /// Belongs to the read in `events`.
+    /// The shared result of the read index request in `events`, if there is one.
     shared_read: Option<Arc<SharedRead>>,
 }
 
-/// The response that all linearizable reads of one turn of the thread wait for.
+/// The result shared by all linearizable reads that start in the same scheduler turn.
 #[derive(Debug, Default)]
 struct SharedRead {
     response: OnceLock<Result<(), Error>>,

@@ -138,7 +138,7 @@ impl TransportEvents {
 impl Raft for TransportEvents {
     fn process(&self, message: Message) -> Result<(), MessageRefused> {
         if send_snapshot::is_snapshot(&message) {
-            // The log would get a snapshot mark without a store for it, and each later start would fail.
+            // Otherwise the WAL would get a snapshot mark without a matching store, and every later startup would fail.
             return Err(MessageRefused::Other(WITHOUT_DATABASE.to_owned()));
         }
         self.enqueue(message)
@@ -174,7 +174,8 @@ impl Raft for TransportEvents {
         self.notify(Event::SnapshotSent(id, sent));
     }
 
-    /// A learner may know of the removal before any voter does. The voters would then still need this member's vote.
+    /// Stops the member, unless the report comes from a learner. A learner may see the removal before any voter does,
+    /// and the voters then still need this member's vote.
     fn report_removed(&self, by: u64) {
         if let Some(state) = self.member.upgrade()
             && state.cluster.read().members.get(&by).is_none_or(|member| !member.is_learner)

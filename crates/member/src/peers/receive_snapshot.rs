@@ -56,7 +56,7 @@ fn snapshot_dir(config: &Config) -> PathBuf {
     paths.store.parent().unwrap_or(&paths.member).to_owned()
 }
 
-/// Called when raft has no use for the snapshot at `index`. Removes its file on another thread.
+/// Removes the snapshot at `index` on another thread, after raft has rejected it.
 pub fn discard(member: &Arc<MemberState>, disk: impl Disk, index: u64) {
     let member_state = Arc::clone(member);
     let work = move || {
@@ -83,8 +83,8 @@ pub async fn receive(
     let member_state = Arc::clone(member);
     let are_rows = database.are_rows();
     let work = move || {
-        // A leader that closes the connection sends the snapshot again. Without this check, two threads would then make
-        // the same store.
+        // Cancel the build if the leader disconnects. The leader resends the snapshot, so two threads would otherwise
+        // build the same store.
         let goes_on = || !done.is_closed() && !member_state.store.flush.is_stopping();
         let builder =
             StoreBuilder { disk: &RealDisk, open: &Storage::open, should_continue: &goes_on };
@@ -136,7 +136,7 @@ impl IncomingSnapshot {
     }
 }
 
-/// Makes a store of a received snapshot.
+/// Builds a store from a received snapshot.
 pub struct StoreBuilder<'t, D> {
     pub disk: &'t D,
     pub open: &'t OpenStore<'t>,
@@ -145,10 +145,10 @@ pub struct StoreBuilder<'t, D> {
 }
 
 impl<D: Disk> StoreBuilder<'_, D> {
-    /// Makes the store in `directory`. `mark` comes from the snapshot message.
+    /// Builds the store in `directory`. `mark` comes from the snapshot message.
     ///
     /// # Errors
-    /// Why there is no store.
+    /// The snapshot is incomplete or invalid, or the store cannot be written.
     pub fn build(
         &self,
         announced: &ReceivedSnapshots,
@@ -182,7 +182,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
             .and_then(|known| announced.add(self.disk, mark.index, &store, directory, known));
         let _ = self.disk.remove(&database);
         if made.is_err() {
-            // A new store has another name until its tables exist.
+            // A new store uses the extension `.new` until its tables are created.
             for path in [&store, &store.with_added_extension("new")] {
                 let _ = self.disk.remove(path);
             }
@@ -195,7 +195,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
         synced
     }
 
-    /// Makes the store of the received pieces. A database of etcd is written to the file `database` first.
+    /// Builds the store from the received chunks. A snapshot in etcd's format is first written to the file `database`.
     fn fill(
         &self,
         mut incoming: IncomingSnapshot,
@@ -251,7 +251,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
         })?;
         received::observe_sync(last.get().elapsed());
         check_rows(|table| storage.rows(table)).map_err(|reason| match reason {
-            // The full text would name the store that is in use.
+            // The full error message would refer to the live store instead of the snapshot.
             TakeOverError::Rows(what) => what,
             reason => reason.to_string(),
         })?;

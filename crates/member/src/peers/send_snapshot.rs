@@ -41,8 +41,8 @@ pub(crate) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// Offers raft a snapshot for `peer`. If the database file is too old for that, asks the flusher for a commit. raft
-    /// wants the snapshot again after the next heartbeat.
+    /// Offers raft a snapshot for `peer`. If the database file is too far behind, requests a flush instead. Raft asks
+    /// for the snapshot again after the next heartbeat.
     pub(crate) fn offer(&mut self, store: &Store, node: &mut Node, peer: u64) {
         let view = store.storage.view();
         // A member ignores a snapshot from before it was added.
@@ -74,7 +74,7 @@ impl SnapshotSender {
     }
 }
 
-/// The position of a view.
+/// Returns the index, term and membership of `view`.
 pub fn mark(view: &View) -> SnapshotMark {
     let at = view.applied();
     let conf_state = view.conf_state().cloned();

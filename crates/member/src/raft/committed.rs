@@ -74,7 +74,7 @@ impl<D: Disk> RaftThread<D> {
         let result = self.apply.lock().apply.apply_conf_change(entry, &change, in_raft)?;
         // Before a new member can acknowledge a write, reads must know that this member is not alone.
         self.update_status();
-        // If this member was alone, the apply thread does not know of a compaction that is in progress.
+        // If this was a single-member cluster until now, the apply thread does not know about a compaction in progress.
         self.apply.push(Job::Sweep);
         match &result {
             Ok((done, _)) if entry.index <= self.member.raft.replayed => {

@@ -1,4 +1,4 @@
-//! Logs messages of other members that the raft thread drops. There is at most one line for each kind in ten seconds.
+//! Logs peer messages that the raft thread drops, at most once every ten seconds per reason.
 
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use etched_consensus::InvalidMessage;
 
 use crate::state::clock;
 
-/// Time between two lines of one kind.
+/// Minimum interval between log messages for the same reason.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a message is dropped.

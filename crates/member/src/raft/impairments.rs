@@ -10,9 +10,10 @@ use etched_wal::disk::Disk;
 use super::RaftThread;
 use crate::lifecycle::{Impairment, Transition};
 
-/// Ticks between two probes. Each one costs a round of heartbeats, on links that may be overloaded.
+/// Ticks between read index probes. Each probe costs a round of heartbeats on links that may be overloaded.
 const PROBE_TICKS: u64 = 3;
-/// A probe needs two round trips, however short the election timeout is.
+/// Minimum wait before a member counts as cut off. A probe needs two round trips, however short the election timeout
+/// is.
 const CUT_OFF_MIN: Duration = Duration::from_secs(2);
 
 /// For how long this member has waited for each kind of progress.

@@ -31,7 +31,7 @@ const LESSOR_LOCK_TIMEOUT: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub(super) struct LeaseExpiry {
     pub(super) next_pass: Instant,
-    /// By how much leases expire later, and since when, see [`RaftThread::delay_lease_expiry`].
+    /// The current expiry delay and the time at which it was computed; see [`RaftThread::delay_lease_expiry`].
     delay: (Duration, Instant),
     /// The tombstone bytes of proposed revocations, and the index at which all of them are in the database file.
     unstored: (u64, u64),
@@ -52,7 +52,7 @@ impl<D: Disk> RaftThread<D> {
             return EXPIRY_PASS_INTERVAL;
         }
         if !self.forwarded.is_empty() {
-            // These proposals get into the log first. The next pass sees them there.
+            // Wait until the forwarded proposals are appended, so that the next pass sees them in the raft log.
             return EXPIRY_PASS_INTERVAL;
         }
         self.delay_lease_expiry(now);

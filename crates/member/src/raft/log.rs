@@ -140,7 +140,7 @@ impl<D: Disk> Log<D> {
         self.batch_bytes_max() > 0 || self.shared_log.waiting_bytes.load(Ordering::Relaxed) == 0
     }
 
-    /// Sets the bytes that there is space for, and the bytes that wait.
+    /// Overrides the available WAL space and the number of queued bytes.
     #[cfg(test)]
     pub(super) fn set_space(&self, batch_bytes_max: usize, waiting_bytes: usize) {
         self.shared_log.batch_bytes_max.store(batch_bytes_max, Ordering::Relaxed);
@@ -186,7 +186,7 @@ impl<D: Disk> Log<D> {
             || self.shared_log.member.store.disk.log_is_full() && retries()
     }
 
-    /// Does one turn of the log thread on this thread.
+    /// Runs one iteration of the log thread's loop on the calling thread.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn run_once(&self) -> Result<(), Error> {
         self.shared_log.write_waiting(&mut Vec::new())?;
@@ -244,7 +244,8 @@ impl<D: Disk> SharedLog<D> {
         self.batch_bytes_max.store(most, Ordering::Relaxed);
     }
 
-    /// Writes all waiting appends with one sync. `jobs` is an empty list for them. Returns false after the last job.
+    /// Writes all queued appends with one fsync. `jobs` is an empty scratch buffer. Returns false if the log thread
+    /// should exit.
     fn write_waiting(&self, jobs: &mut Vec<Job>) -> Result<bool, Error> {
         self.jobs.take(jobs);
         let should_continue = !jobs.iter().any(|job| matches!(job, Job::End));
@@ -332,7 +333,8 @@ impl<D: Disk> LockedWriter<D> {
         observe(&self.times, &member.metrics);
     }
 
-    /// Creates the log's next file while there is space for it. Without it the log ends with the current file.
+    /// Preallocates the next WAL file while disk space is available. If that fails, the WAL cannot grow beyond the
+    /// current file.
     fn reserve(&mut self, member: &MemberState, now: Instant) {
         if now < self.next_reserve {
             return;

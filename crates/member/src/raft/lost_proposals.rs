@@ -15,7 +15,7 @@ use etched_wal::disk::Disk;
 use super::{Fatal, RaftThread};
 
 impl<D: Disk> RaftThread<D> {
-    /// Proposes the next batch in a cluster. Returns false, and leaves the batch, if no leader takes it.
+    /// Proposes the next batch in a multi-member cluster. Returns false and keeps the batch if no leader accepts it.
     pub(super) fn propose_batch(&mut self) -> Result<bool, Fatal> {
         match self.node.propose_bound(self.next_batch.iter().map(|(_, data)| data.clone()))? {
             Proposed::Refused => return Ok(false),

@@ -74,7 +74,7 @@ use waiters::{ResponseBatch, Waiters};
 /// Beyond this size, the member gets a snapshot.
 const CATCH_UP_BYTES_MAX: usize = 256 << 20;
 
-/// The state of the raft thread: the raft node, and what waits for it.
+/// The state of the raft thread: the raft node and its pending requests.
 pub struct RaftThread<D: Disk> {
     node: Node,
     disk: D,
@@ -98,7 +98,7 @@ pub struct RaftThread<D: Disk> {
     last_committed: u64,
     /// The applied index last reported to raft. Apply may be ahead of it.
     applied: u64,
-    /// The term of the applied entry, when lost proposals were last looked for.
+    /// The term of the last applied entry at the most recent check for lost proposals.
     applied_term: u64,
     /// The index of the database file last reported to raft.
     stored: u64,
@@ -201,8 +201,8 @@ impl<D: Disk> RaftThread<D> {
         }
         // A single member's log is fully applied only at this point, because its election commits the last entries.
         self.member.auth.clear_tokens();
-        // The last entries of the log may have added other members. This member needs them to lead, and `publish` waits
-        // for that. `publish` also creates the root user.
+        // The last WAL entries may have added other members. An election then needs their votes, so `publish` waits for
+        // it. `publish` also creates the root user.
         if self.node.syncs_inline() && !root_user::is_missing(&self.member) {
             self.member.lifecycle.advance(Transition::Published);
         }
@@ -367,7 +367,7 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// Answers a client at the end of this turn.
+    /// Queues a response, which is delivered at the end of this loop iteration.
     fn respond(&mut self, waiter: Waiter, result: Result<ApplyResponse, Error>) {
         let revision = self.member.reader.current_revision();
         self.responses.add(waiter, Outcome { result, revision });

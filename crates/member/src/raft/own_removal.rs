@@ -1,14 +1,14 @@
-//! The behaviour of a member that is removed.
+//! Shuts down a member that has been removed from the cluster.
 //!
-//! A member that applies its own removal goes on for a while. The others may not know yet that the removal is
-//! committed, and without this member's vote they could not find out: its node tells them (`etched_consensus`). When a
-//! voter refuses this member as removed, that voter has the removal on disk. Then this member answers the calls for its
-//! removal, and ends ([`MemberState::stop_as_removed`](crate::state::member::MemberState::stop_as_removed)). After [`CONFIRMATION_TIMEOUT`] it ends in
-//! any case.
+//! A member that applies its own removal keeps running for a while. Its peers may not know yet that the removal is
+//! committed, and may need its vote to find out. Its raft node informs them (`etched_consensus`). Once a voter rejects
+//! this member as removed, that voter has persisted the removal. The member then responds to the pending removal
+//! requests and stops ([`MemberState::stop_as_removed`](crate::state::member::MemberState::stop_as_removed)). It stops
+//! after [`CONFIRMATION_TIMEOUT`] in any case.
 //!
 //! A member can also miss its removal: the leader closes its streams to a removed member, so the message with the
-//! commit index can be lost. The refusal shows that the removal is committed, so the calls are answered in this case
-//! too. The response has the other members as this member last knew them.
+//! commit index can be lost. A voter's rejection proves that the removal is committed, so the requests get a response
+//! in this case too. The response lists the remaining members as this member last knew them.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! The part of the raft thread that concerns other members.
+//! The raft thread's handling of peers: messages, ticks, leadership checks and connections.
 
 use std::time::{Duration, Instant};
 
@@ -45,7 +45,7 @@ impl<D: Disk> RaftThread<D> {
             }
             MessageType::MsgProp => self.on_forwarded(message),
             MessageType::MsgApp if !self.accepts_entries(&message) => {
-                // The leader sends them again.
+                // The leader resends the dropped entries.
                 self.dropped.count(Reason::StoreIsBehind);
             }
             MessageType::MsgSnap => {
@@ -89,7 +89,7 @@ impl<D: Disk> RaftThread<D> {
                 last,
             ))
         } else {
-            // This member has acknowledged nothing. The other one is not restored yet.
+            // The local member was just restored and has acknowledged nothing. The peer has not been restored yet.
             DataFault::OtherHistory { history, others: Vec::new() }
         };
         Fatal::Unfit(member.repair.fault.get_or_init(|| finding).to_string())
@@ -119,9 +119,9 @@ impl<D: Disk> RaftThread<D> {
         self.node.transfer_leader(to);
     }
 
-    /// After a pause, this leader may have been replaced without knowing it, and would lose the proposals that it
-    /// takes. So it takes none until a quorum has confirmed it. The other members elect a new leader after an election
-    /// timeout. This checks after half of that time to be on the safe side, because a check costs little.
+    /// Starts a leadership check after a process pause. The leader may have been deposed during the pause, and would
+    /// lose any proposals it accepted. It therefore accepts none until a quorum confirms it. Peers elect a new leader
+    /// after an election timeout; the check is cheap, so it already runs after half that time.
     pub(super) fn check_leadership_after_pause(&mut self) {
         if !self.node.is_leader() || self.node.is_sole_leader() {
             return;
@@ -222,7 +222,8 @@ impl<D: Disk> RaftThread<D> {
         if now >= self.next_purge {
             self.drop_abandoned();
             self.drop_abandoned_changes();
-            // A client may have left just now. Without its waiter, its proposal would go to the next leader.
+            // A client may have just canceled. If its waiter were purged while the proposal is still queued, the
+            // proposal would be sent to the next leader.
             if self.has_leader() || self.waiting.is_empty() {
                 self.waiters.purge();
             }
@@ -234,8 +235,7 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// Shortens the first election timeout: as soon as another member is connected, all ticks but the last ones pass at
-    /// once.
+    /// Shortens the first election timeout by fast-forwarding all but the last two ticks once a peer is connected.
     fn shorten_election(&mut self, now: Instant) {
         let is_late = now.duration_since(self.member.lifecycle.started) > SHORTEN_ELECTION_WITHIN;
         if is_late || self.node.leader() != 0 {

@@ -140,8 +140,8 @@ impl<D: Disk> RaftThread<D> {
         self.drop_abandoned();
     }
 
-    /// Moves proposals with new data to the next batch, up to `most` bytes of them. The first one is always moved,
-    /// because there is reserved space for it.
+    /// Moves up to `most` bytes of proposals that add data to the next batch. The first proposal is always moved,
+    /// because space is reserved for it.
     fn take_waiting(&mut self, most: usize) {
         let mut bytes = 0;
         let fits = |(_, data): &&(u64, Bytes)| {
@@ -164,7 +164,7 @@ impl<D: Disk> RaftThread<D> {
         self.member.unstored_bytes()
     }
 
-    /// Bytes of records that may still be added to those that wait for the flusher.
+    /// Returns the remaining byte budget for records that are not yet in the database file.
     pub(super) fn memory_left(&self) -> usize {
         self.member.unstored_bytes_max().saturating_sub(self.unstored_bytes())
     }
@@ -214,7 +214,7 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// Takes a proposal of another member, or holds it until that is possible.
+    /// Handles a proposal forwarded by a peer, or queues it if it cannot be accepted yet.
     pub(super) fn on_forwarded(&mut self, message: raftpb::Message) {
         // A proposal that is bound to another term is dropped at once.
         let is_stale = ![0, self.node.term()].contains(&message.term());
@@ -271,7 +271,7 @@ impl<D: Disk> RaftThread<D> {
         {
             self.step_proposal(message);
         }
-        // There is one change at a time. The others wait until it is applied.
+        // Only one membership change may be in flight. The others stay queued until it is applied.
         while self.node.accepts_conf_changes() && !self.changes.is_empty() {
             let change = self.changes.remove(0);
             if self.node.leaves_no_voter(&change) {

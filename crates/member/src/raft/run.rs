@@ -60,7 +60,8 @@ impl<D: Disk> RaftThread<D> {
     async fn serve_clustered(mut self) -> Result<Self, Fatal> {
         let mut events = Vec::new();
         let mut timer = pin!(sleep_until(Instant::now()));
-        // Run one turn per poll, so that the transport can send that turn's messages before the next one.
+        // Handle one batch of events per poll, so that the transport can send the resulting messages before the next
+        // batch.
         poll_fn(|context| {
             self.member.raft.inbox.take(&mut events);
             if let Err(error) = self.handle_events(&mut events) {
@@ -71,7 +72,7 @@ impl<D: Disk> RaftThread<D> {
             }
             self.member.raft.inbox.wake_on_event(context.waker());
             let Some(deadline) = self.next_deadline() else { return Poll::Pending };
-            // A timer that fires early only costs an idle turn, so it is not reset when the deadline moves later.
+            // A timer that fires early only costs an idle iteration, so it is not reset when the deadline moves later.
             if timer.is_elapsed() || deadline < timer.deadline().into_std() {
                 timer.as_mut().reset(deadline.into());
             }

@@ -20,18 +20,18 @@ use etched_consensus::{Entry, EntryKind, Spill};
 use etched_wal::disk::{Disk as _, RealDisk};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// A chunk ends with the entry that takes it to this size in memory.
+/// Target size of a chunk in memory. The entry that reaches this size is the last one in its chunk.
 const CHUNK_BYTES: usize = 512 << 10;
 /// Number of chunks that a read requests at once.
 const READ_AHEAD_CHUNKS: usize = 4;
-/// Enough for three followers. When the cache is full, the oldest chunk is evicted.
+/// Maximum number of cached chunks, enough for three followers. When the cache is full, the oldest chunk is evicted.
 const CACHED_CHUNKS_MAX: usize = 3 * READ_AHEAD_CHUNKS;
 /// The file is dropped if the volume has less free space than this, or than the file's size.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// The file is truncated in steps, because each truncation can delay an fsync of the WAL.
 const FREE_STEP: (u64, Duration) = (4 << 20, Duration::from_millis(10));
 
-/// The file and its thread exist from the first entry until the spill is cleared.
+/// Spills raft log entries to a file. The file and its thread exist from the first entry until the spill is cleared.
 #[derive(Debug)]
 pub(super) struct LogSpill {
     directory: PathBuf,
@@ -276,7 +276,7 @@ fn create_unnamed(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// After an error, closing the file frees the rest.
+/// Truncates the file gradually. If a truncation fails, closing the file frees the rest.
 fn free_in_steps(file: &File) {
     let (step, pause) = FREE_STEP;
     let mut length = file.metadata().map_or(0, |metadata| metadata.len());

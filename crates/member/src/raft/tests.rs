@@ -232,7 +232,7 @@ fn what_ran_out_under_a_leader_that_goes_is_not_ended_by_the_next_one() {
     assert_eq!(raft_thread.next_batch.len(), 1, "the next leader gets the write alone");
 }
 
-/// A new leader may have renewed the lease, and would get a proposal to revoke it.
+/// A new leader may have renewed the lease, so the old leader must not forward a revocation to it.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
     let mut raft_thread = member();
@@ -271,7 +271,7 @@ fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
         let data = raft_request::encode(id, field, &body);
         let mut events = vec![Event::Propose { id, data, waiter: None }];
         raft_thread.handle_events(&mut events).expect("a working disk");
-        // Its alarm comes back through its own inbox.
+        // The member proposes the alarm through its own inbox.
         raft_thread.member.raft.inbox.take(&mut events);
         raft_thread.handle_events(&mut events).expect("a working disk");
         raft_thread.member.cluster.read().has_alarm(pb::AlarmType::Nospace)

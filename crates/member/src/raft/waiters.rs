@@ -27,7 +27,7 @@ pub(crate) struct Waiters {
 #[derive(Debug)]
 pub(crate) struct Proposal {
     waiter: Waiter,
-    /// Set while it is in flight and could be proposed again.
+    /// The binding and the data of the proposal, kept while it is in flight so that it can be proposed again.
     bound: Option<(Binding, Bytes)>,
 }
 

@@ -54,7 +54,7 @@ impl StrayLeases {
     }
 }
 
-/// Whether two members have the same hashes. Their leases count only if one of them has no hashes without leases.
+/// Returns whether two members' hashes match. Leases are ignored, unless `other` did not send hashes that exclude them.
 pub(super) fn agree(own: &RollingHash, other: &RollingHash) -> bool {
     match other.without_leases {
         Some(_) => other.without_leases == own.without_leases,
@@ -66,7 +66,7 @@ pub(super) fn agree(own: &RollingHash, other: &RollingHash) -> bool {
 mod tests {
     use super::*;
 
-    /// The hashes of a process with such keys and leases.
+    /// Builds the hashes of a process from a key hash and a lease hash.
     fn process(nonce: u64, keys: u32, leases: u32) -> Hashed<RollingHash> {
         let all = Some(keys + 10 * leases);
         let hash = RollingHash { state: all, changes: all, without_leases: Some([Some(keys); 2]) };

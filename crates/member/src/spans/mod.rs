@@ -41,12 +41,13 @@ use pin_project_lite::pin_project;
 use operations::Operation;
 pub(crate) use timings::Timings;
 
-/// etcd's names of the two scopes: collectors have rules that select spans by them.
+/// The instrumentation scope names. They match etcd's, because collector rules select spans by scope.
 const CALLS: &str = "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
 const OPERATIONS: &str = "go.etcd.io/etcd";
 /// Status of a call that ends without one, because its client is gone.
 const CANCELLED: &str = "CANCELLED";
-/// A longer `tracestate` is ignored, because every span has a copy. The standard requires no more.
+/// Maximum length of `tracestate`. A longer value is ignored, because every span holds a copy. The standard does not
+/// require support for more.
 const TRACE_STATE_BYTES_MAX: usize = 512;
 /// Lengths of the fields of a `traceparent`: version, trace, span, flags.
 const TRACE_PARENT_LENGTHS: [usize; 4] = [2, 32, 16, 2];
@@ -56,7 +57,7 @@ thread_local! {
     static CURRENT: RefCell<Option<Call>> = const { RefCell::new(None) };
 }
 
-/// Begins spans.
+/// Creates the spans of gRPC calls.
 #[derive(Debug)]
 pub struct Tracer {
     calls: SdkTracer,
@@ -146,7 +147,7 @@ struct Spans {
     /// The current operation. A call to Lock has several operations, one after the other.
     operation: Option<Span>,
     proposal: Option<Proposal>,
-    /// Since when the call waits for the read index.
+    /// The time at which the call started to wait for the read index.
     read_index_since: Option<Instant>,
     /// Leases that are being renewed.
     renewals: Vec<Span>,
@@ -175,7 +176,7 @@ impl Call {
     pub fn scope<T>(&self, work: impl FnOnce() -> T) -> T {
         let before = CURRENT.replace(Some(self.clone()));
         let done = work();
-        // Dropped only when nothing borrows the thread-local any more.
+        // Drop the replaced call only after the thread-local is no longer borrowed.
         drop(CURRENT.replace(before));
         done
     }

@@ -1,7 +1,7 @@
-//! The times at which a traced proposal passed each stage in the raft thread and the log.
+//! Records when a traced proposal passes each stage in the raft thread and the WAL.
 //!
-//! A network thread follows the proposals of its traced calls by their ids. The raft thread and the log thread note
-//! times only while there are such proposals.
+//! A network thread registers the proposals of its traced calls by id. The raft thread and the log thread record times
+//! only while a proposal is registered.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -101,7 +101,8 @@ impl Timings {
         state.writes.push_back((last_index, LogWrite { began, written, synced }));
     }
 
-    /// The entries that are applied next were committed just now. `is_clustered` is false for a single member.
+    /// Records the current time as the commit time of the next entries to be applied. `is_clustered` is false for a
+    /// single member.
     pub(crate) fn committed(&self, is_clustered: bool) {
         if !self.is_idle() {
             self.state.lock().committed = is_clustered.then(Instant::now);

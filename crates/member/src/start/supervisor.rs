@@ -28,8 +28,8 @@ use crate::state::member::MemberState;
 /// Initial backoff before a restart after running out of space. It doubles up to `SPACE_BACKOFF_MAX`.
 const SPACE_BACKOFF_MIN: Duration = Duration::from_millis(250);
 const SPACE_BACKOFF_MAX: Duration = Duration::from_secs(8);
-/// Number of releases that exhaust the margin. The limit is needed because a failing start may reserve the margin
-/// again.
+/// Maximum number of releases of reserved disk space (the margin); this many exhaust it. The limit is needed because a
+/// failing startup may reserve the margin again.
 const MARGIN_RELEASES_MAX: u32 = 7;
 
 /// The process that hosts a member. The supervisor waits only in these futures, so a host with a dedicated thread may
@@ -63,7 +63,7 @@ pub trait Host {
     /// Runs a future that needs timers or sockets.
     fn drive<T>(&self, future: impl Future<Output = T>) -> impl Future<Output = T>;
 
-    /// Waits with closed ports, unless the member is told to stop.
+    /// Sleeps for `time` with the ports closed. Returns early if the member is told to stop.
     fn pause(&self, time: Duration) -> impl Future<Output = ()>;
 
     /// Frees part of the member's reserved disk space. Returns false if none is left.
@@ -80,7 +80,7 @@ pub enum StopMode {
     Exit,
     /// Requests drain, and new connections wait for the next run.
     Restart,
-    /// All responses end at once, because they may come from wrong data. Another run follows.
+    /// Requests are aborted immediately, because their responses may be based on bad data. Another run follows.
     Abort,
 }
 
@@ -115,7 +115,8 @@ pub struct Supervisor<'h, H: Host> {
 }
 
 impl<'h, H: Host> Supervisor<'h, H> {
-    /// `has_panicked` is true if a damaged store terminated the previous program image of this process.
+    /// Creates a supervisor. `has_panicked` is true if the process re-executed itself after a damaged store caused a
+    /// panic.
     pub fn new(
         host: &'h H,
         disk: H::Disk,

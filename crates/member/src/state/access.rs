@@ -38,7 +38,8 @@ impl MemberState {
     /// # Errors
     /// [`Error::Stopped`].
     pub async fn commit_now(&self) -> Result<(), Error> {
-        // Reads and watches show a change before its batch ends. The flusher gets it only then, usually within a millisecond.
+        // Reads and watches can see a change before its apply batch ends. The flusher receives the change only at that
+        // point, usually within a millisecond.
         let visible = self.raft.status.visible.load(Acquire);
         while self.raft.status.handed_to_flusher.load(Acquire) < visible {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -46,7 +47,7 @@ impl MemberState {
         self.store.flush.commit_now().await.map_err(|_| Error::Stopped)
     }
 
-    /// All members, by their ids.
+    /// Returns all members, sorted by id.
     pub fn members(&self) -> Vec<Member> {
         self.cluster().members.values().cloned().collect()
     }
@@ -110,7 +111,8 @@ impl MemberState {
         self.repair.peers_under_repair(|id| self.peers.active_since(id))
     }
 
-    /// The other members in standby, with their reasons. Each of their rounds takes up to three election timeouts.
+    /// Returns the peers in standby, each with its reason. A peer reports once per survey, which takes up to three
+    /// election timeouts.
     pub fn peers_waiting(&self) -> Vec<(u64, &'static str)> {
         let recent = self.config.request_timeout() + self.config.election_timeout;
         self.repair.peers_waiting(recent, |id| self.peers.active_since(id))

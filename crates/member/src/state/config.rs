@@ -20,7 +20,8 @@ pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 
 /// The default of `--snapshot-catchup-entries`, as in etcd.
 const CATCH_UP_ENTRIES_DEFAULT: usize = 5000;
-/// A leader keeps this many bytes of entries for a member that is away: ten minutes of 1,000 small writes a second.
+/// Maximum bytes of entries that a leader retains for an absent member. This covers ten minutes at 1,000 small writes
+/// per second.
 const BACKLOG_BYTES_MAX: usize = 256 << 20;
 
 /// An address to listen on. The same address may be listed twice, with TLS and without.
@@ -120,7 +121,7 @@ pub struct TracingConfig {
     pub service_name: String,
     /// `service.instance.id` in spans; empty is none.
     pub instance_id: String,
-    /// How many of a million requests are traced. If the client has decided about its request, that decision is used.
+    /// Number of requests traced per million. A sampling decision made by the client takes precedence.
     pub samples_per_million: u32,
 }
 
@@ -161,7 +162,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Directory of the write-ahead log; None is `<data_dir>/member/wal`.
     pub wal_dir: Option<PathBuf>,
-    /// Addresses for clients: gRPC, and HTTP unless `client_http` has one.
+    /// Client addresses. They serve gRPC, and also HTTP if `client_http` is empty.
     pub client: Vec<Listen>,
     /// Addresses for HTTP only.
     pub client_http: Vec<Listen>,
@@ -180,8 +181,8 @@ pub struct Config {
     /// The first members of a new cluster, or all members of the cluster that this member joins. Only the first start
     /// uses this. Empty: this member alone, with its name and its `advertise_peer_urls`.
     pub initial_cluster: Vec<InitialMember>,
-    /// How the members of a new cluster find each other, instead of by `initial_cluster`. The cluster then has the
-    /// token of the discovery.
+    /// Discovery settings, with which the members of a new cluster find each other instead of using `initial_cluster`.
+    /// The discovery token then becomes the cluster token.
     pub discovery: Option<Discovery>,
     /// The name that the certificates of other members must have. None: the host in the URL of each member.
     pub peer_server_name: Option<String>,
@@ -245,7 +246,8 @@ pub struct Config {
     pub warning_apply: Duration,
     /// A unary request that takes longer is logged.
     pub warning_request: Duration,
-    /// Feature gates; the metrics show them. The last entry of a name counts, and a gate without one has its default.
+    /// Feature gates, which are also exported as metrics. The last entry for a name wins, and an unlisted gate keeps
+    /// its default.
     pub features: Vec<Feature>,
     /// Also record request latencies.
     pub extensive_metrics: bool,
@@ -259,8 +261,8 @@ pub struct Config {
     pub cache_bytes: usize,
     /// Size of one WAL segment.
     pub log_segment_bytes: u64,
-    /// Create and remove log files on other threads. Tests set this to false, so that the disk operations always have
-    /// the same order.
+    /// Create and remove WAL files on background threads. Tests disable this to make the order of disk operations
+    /// deterministic.
     pub log_beside: bool,
     /// Number of WAL bytes after which the database file is fsynced and old WAL segments are removed.
     pub checkpoint_log_bytes: u64,
@@ -395,7 +397,7 @@ impl Config {
         Duration::from_secs(5) + 2 * self.election_timeout
     }
 
-    /// The shorter one of the two times after which a slow request is logged.
+    /// Returns the lower of the two thresholds for logging a slow request.
     pub fn slow_request_time(&self) -> Duration {
         self.warning_apply.min(self.warning_request)
     }

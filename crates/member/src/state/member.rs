@@ -65,7 +65,7 @@ impl<F: Fn()> Drop for OnCancel<F> {
 
 /// The result of checking a request before it is proposed.
 pub(crate) enum Prepared {
-    /// With `has_guard`, the outcome needs [`MemberState::remove_guard`].
+    /// The entry to propose. If `has_guard` is set, its outcome must be passed to [`MemberState::remove_guard`].
     Entry {
         data: Bytes,
         has_guard: bool,
@@ -164,7 +164,7 @@ impl MemberState {
             return Ok(());
         }
         let phase = self.lifecycle.phase();
-        // No client reads while the member catches up.
+        // Do not wait during `CatchingUp`: clients are not accepted yet, so the read is internal.
         if !phase.is_published() && phase != Phase::CatchingUp {
             Box::pin(self.wait_until_published()).await?;
         }
@@ -302,7 +302,7 @@ impl MemberState {
             && self.store.has_memory_for_frozen_copy(&self.reader, self.raft.budgets.limit)
     }
 
-    /// Whether a client of this member waits for a physical compaction that is applied.
+    /// Returns whether a local client is waiting for an applied physical compaction to remove its records.
     fn is_compaction_awaited(&self) -> bool {
         self.raft.status.removals_awaited.load(Ordering::Relaxed) > 0
     }
@@ -473,7 +473,8 @@ impl MemberState {
         self.store.is_near_quota(cost) && (self.is_leader() || !catches_up())
     }
 
-    /// Raises the NOSPACE alarm, unless `repair::running::full_member` first asks the other members.
+    /// Reports a full disk. Raises the NOSPACE alarm, unless `repair::running::full_member` is to query the peers
+    /// first.
     pub(crate) fn report_full_disk(&self) {
         let disk = &self.store.disk;
         disk.found_full.notify_one();

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Makes ids of requests, leases and configuration changes that no other member makes.
+/// Generates cluster-wide unique ids for requests, leases and membership changes.
 ///
-/// Bits 63..48 are the member's, as in etcd. The others are a counter. etcd begins it at the time of the start, so two
-/// members with the same 16 bits, or two starts of one member, can make the same ids. Then a client gets the response to
-/// another request. Here the counter begins at a random number.
+/// As in etcd, the top 16 bits come from the member id and the rest are a counter. etcd seeds the counter with the
+/// start time, so ids can collide between two members that share those 16 bits, or between two runs of one member. A
+/// client then receives the response to another request. This generator seeds the counter randomly.
 #[derive(Debug)]
 pub struct IdGenerator {
     prefix: u64,
@@ -18,7 +18,8 @@ const SUFFIX_MASK: u64 = (1 << 48) - 1;
 impl IdGenerator {
     /// `random` must be freshly generated for each start.
     pub fn new(member_id: u64, random: u64) -> Self {
-        // The ids of one start should ascend, so half of the numbers are left for counting.
+        // Start in the lower half of the range, so that the counter does not wrap and the ids of one run keep
+        // increasing.
         let suffix = random & (SUFFIX_MASK >> 1);
         Self { prefix: member_id << 48, suffix: AtomicU64::new(suffix) }
     }

@@ -48,7 +48,7 @@ async fn safe_revision(member: &MemberState, revision: i64) -> Result<i64, Error
         blocking::run(IfRefused::RunHere, move || match reader.safe_compact_revision(revision) {
             // No later revision is safe, or there was another compaction in between.
             Err(etched_mvcc::Error::Compacted) => reader.compact_revision(),
-            // Damaged records are reported by the threads that need them.
+            // Ignore other errors. Damaged records are reported by the threads that need them.
             found => found.unwrap_or(revision),
         });
     found.await.ok_or(Error::Stopped)

@@ -27,7 +27,7 @@ pub(super) struct Others(Arc<Mutex<Script>>);
 
 #[derive(Default)]
 struct Script {
-    /// By member and path. A request without a response fails.
+    /// Scripted responses, keyed by member id and path. A request without a scripted response fails.
     responses: BTreeMap<(u64, String), Response<Bytes>>,
     requests: Vec<(u64, Request<Bytes>)>,
     delay: Duration,
@@ -58,7 +58,7 @@ impl Others {
         self.0.lock().delay = Duration::from_millis(milliseconds);
     }
 
-    /// The receivers of the requests for this path since the last call.
+    /// Returns the ids of the peers that received a request for `path` since the last call.
     pub(super) fn asked(&self, path: &str) -> Vec<u64> {
         let requests = &mut self.0.lock().requests;
         requests.extract_if(.., |(_, request)| request.uri() == path).map(|(id, _)| id).collect()
@@ -132,7 +132,7 @@ pub(super) fn config(flipped: &[Gate]) -> Config {
     }
 }
 
-/// A log that began at this revision, with entries of term 2 up to `last`.
+/// Builds the history of a raft log that started at revision `origin` and has entries of term 2 up to index `last`.
 pub(super) fn history(origin: i64, last: u64) -> LogHistory {
     let mut history = LogHistory::default();
     history.origin = Some(origin);
@@ -157,7 +157,8 @@ pub(super) fn view(member_id: u64) -> ClusterView {
     }
 }
 
-/// The removal of a member by an operator, or its replacement at this time because its log was missing.
+/// Builds a removal. With `replaced_at`, the member was replaced at that time because its WAL was missing. Otherwise an
+/// operator removed it.
 pub(super) fn removal(member_id: u64, replaced_at: Option<u64>) -> Removal {
     let replaced = replaced_at.map(|time| Replaced { time, without_log: true });
     Removal { index: 1000 + member_id, member_id, peer_urls: urls(member_id), replaced }

@@ -1,4 +1,4 @@
-//! When a member with a full disk raises the alarm, when it leaves, and when it returns.
+//! Tests when a member with a full disk raises the alarm, enters standby, and resumes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ fn short(id: u64) -> ClusterView {
 }
 
 impl Running {
-    /// Member 2 has space.
+    /// Simulates a full local disk. Member 2 has space, and member 3 reports the view `third`.
     async fn fill_disk_beside(&self, third: ClusterView) {
         self.others.run(view(2));
         self.others.run(third);

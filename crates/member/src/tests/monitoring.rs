@@ -152,7 +152,7 @@ fn members_of_another_history_without_a_leader_are_reported_once() {
     });
 }
 
-/// Otherwise a repair would wait for the member that the flags name.
+/// Otherwise a repair would wait for the removed member, which is still listed in the flags.
 #[test]
 fn the_last_of_two_members_saves_that_it_is_alone() {
     let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };

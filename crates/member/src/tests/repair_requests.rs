@@ -32,7 +32,7 @@ fn store_request(member: &Running, id: u64) -> StoreRequest {
     StoreRequest { caller: caller(id), ticket }
 }
 
-/// The request of a process without data at the URL of this member.
+/// Builds the join request of a process without data that listens at the peer URL of member `id`.
 fn join_request(member: &Running, id: u64) -> JoinRequest {
     JoinRequest {
         token: join::token_hash(&member.state.config),
@@ -201,7 +201,7 @@ fn a_joiner_replaces_only_the_member_at_its_url() {
         |member, _| member.change(2, |old| old.is_learner = true),
         |_, request| request.always = true,
         |_, request| (request.has_log, request.former, request.token) = (true, Some(caller(2)), 0),
-        // It may have voted, although it has never served.
+        // The old member may have voted, although it never served clients.
         |member, request| {
             member.change(2, |old| old.client_urls.clear());
             request.has_log = true;

@@ -1,4 +1,4 @@
-//! When a member starts, waits, takes another store, or gives up its id.
+//! Tests when a member in standby starts, waits, fetches a peer's store, or requests a new id.
 
 use std::path::Path;
 use std::time::Duration;

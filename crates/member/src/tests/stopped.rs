@@ -1,4 +1,4 @@
-//! The files and the process of member 1 before it runs.
+//! A test fixture for the files and host process of member 1 before it starts.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -60,7 +60,8 @@ impl Stopped {
         }
     }
 
-    /// Its log has the entries 5 to 10 of term 2, marks at 4 and 6, and a vote for member 3. Entry 8 is committed.
+    /// Creates a member whose WAL has entries 5 to 10 of term 2, snapshot marks at 4 and 6, and a vote for member 3.
+    /// The commit index is 8.
     pub(super) fn with_data(flipped: &[Gate]) -> Self {
         let stopped = Self::empty(flipped);
         let mut wal = stopped.create_log();
@@ -106,7 +107,7 @@ impl Stopped {
         self.files.set_peers(&peers).unwrap();
     }
 
-    /// Lets another member send a store at this position.
+    /// Makes peer `id` serve a store at the given index and term.
     pub(super) fn offer_store(&self, id: u64, index: u64, term: u64) {
         let store = Self::empty(&[]).create_store(index, term);
         let mut rows = Vec::new();

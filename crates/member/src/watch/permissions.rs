@@ -47,9 +47,11 @@ impl MemberState {
         })
     }
 
-    /// Called after `change` of users or roles is applied, and before any later entry is.
+    /// Rechecks the permissions of all watches. Called after `change` to users or roles is applied, and before any
+    /// later entry.
     ///
-    /// A role is edited by a revocation and a grant. So a watch survives until an event is due that its user may not see.
+    /// Editing a role takes a revocation followed by a grant. A watch therefore stays open until it would deliver an
+    /// event that its user may not read.
     pub(crate) fn end_forbidden_watches(&self, change: &AuthRequest) {
         let may_forbid = matches!(
             change,
@@ -70,7 +72,7 @@ impl MemberState {
                 // canceled watch.
                 return Access::Closed;
             }
-            // No token is checked, so no revision of the auth store is too new for this caller.
+            // No token is involved, so use the maximum revision to pass the check for a stale auth revision.
             let caller = Caller { username: user.to_owned(), revision: u64::MAX };
             let users = Arc::clone(self.auth.users());
             let refusal = move |key, range_end| {
@@ -92,7 +94,7 @@ impl MemberState {
     }
 }
 
-/// For the permission to watch, which depends on no lease.
+/// A stub without leases. The permission to watch does not depend on any lease.
 struct NoLeases;
 
 impl LeaseKeys for NoLeases {

@@ -88,7 +88,8 @@ pub async fn check_current<T>(
     }
 }
 
-/// Asks the leader once for each state of the local users, until it confirms one.
+/// Runs `check` once the leader confirms the caller's permissions. Sends one request per version of the local auth
+/// store.
 async fn check_when_confirmed<T>(
     member: &MemberState,
     credentials: &Credentials,
@@ -134,7 +135,8 @@ pub async fn are_equal(member: &MemberState, request: RightsRequest) -> bool {
     local_digest(member, request.user).await == Some(request.digest)
 }
 
-/// None if the users changed while they were read. A user may have many permissions, so this runs on another thread.
+/// Hashes the permissions of `user`. Returns `None` if the auth store changed during the read. Runs on a blocking
+/// thread, because a user may have many permissions.
 async fn local_digest(member: &MemberState, user: String) -> Option<Vec<u8>> {
     let users = Arc::clone(member.auth.users());
     let work = move || {

@@ -14,23 +14,23 @@ pub type RenewedTtl = Option<i64>;
 /// The number of a renewal in its stream, and its result.
 pub(crate) type RenewalResult = (u64, Result<RenewedTtl, Error>);
 
-/// A renewal that waits.
+/// A queued lease renewal.
 #[derive(Debug)]
 pub(crate) struct Renewal {
     pub(crate) id: i64,
-    /// Its number in its stream.
+    /// Sequence number of the renewal within its stream.
     pub(crate) number: u64,
     /// If a round fails after this time, the renewal fails with that error.
     pub(crate) deadline: Instant,
-    /// Bounded, because each stream limits its waiting renewals.
+    /// Receives the result. The channel cannot grow without bound, because each stream limits its pending renewals.
     pub(crate) results: UnboundedSender<RenewalResult>,
 }
 
-/// The waiting renewals, and the tasks that make rounds for them.
+/// The queue of renewals that have not been assigned to a round (a batch) yet.
 #[derive(Debug, Default)]
 pub(crate) struct RenewalQueue {
     pub(crate) waiting: VecDeque<Renewal>,
-    /// Tasks that make rounds.
+    /// Number of tasks that are draining the queue.
     pub(crate) tasks: usize,
     /// A leader that renews only one lease in each request, as etcd does.
     pub(crate) unbatched_leader: Option<MemberId>,

@@ -33,7 +33,7 @@ pub struct PeerClient {
 }
 
 impl Default for PeerClient {
-    /// Without TLS, and with the timeout that belongs to etcd's default election timeout.
+    /// Creates a client without TLS, using the timeout that results from etcd's default election timeout.
     fn default() -> Self {
         Self::new(Dialer::new(Duration::from_secs(2), None))
     }
@@ -47,7 +47,7 @@ pub struct PeerRequest {
     pub headers: HeaderMap,
     pub content_type: Option<&'static str>,
     pub body: Bytes,
-    /// Whether the member may get the request twice.
+    /// Whether the request is safe to deliver twice.
     pub(crate) idempotent: bool,
 }
 
@@ -115,12 +115,12 @@ impl PeerClient {
         self.for_recipient(Recipient { cluster_id, member_id, history, needs_proof: false })
     }
 
-    /// Chooses whether a URL that does not respond is logged.
+    /// Sets whether unreachable URLs are logged.
     pub(crate) fn with_warnings(self, warns: bool) -> Self {
         Self { warns, ..self }
     }
 
-    /// Lets requests use at most an eighth of this many open files.
+    /// Limits requests in flight to one eighth of the file descriptor limit `descriptors`.
     #[must_use]
     pub fn with_fd_limit(self, descriptors: u64) -> Self {
         let permits = (descriptors / 8).clamp(1, IN_FLIGHT_MAX as u64) as usize;
@@ -148,10 +148,10 @@ impl PeerClient {
         Ok(PeerResponse { status: head.status, headers: head.headers, body })
     }
 
-    /// Sends a request to each of `urls` until one of them begins a response, which may be large.
+    /// Tries each of `urls` in order until one responds. The response body is streamed, because it may be large.
     ///
     /// # Errors
-    /// Why the last one has not.
+    /// The error from the last URL.
     pub async fn download(
         &self,
         urls: &[String],

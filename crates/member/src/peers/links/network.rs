@@ -13,8 +13,8 @@ pub trait Network: Send + Sync {
     /// Sends raft messages. They may get lost.
     fn send(&self, messages: Vec<Message>);
 
-    /// Begins to send a snapshot of `view` with its message. Returns false if it cannot. Otherwise the raft thread gets
-    /// [`Event::SnapshotSent`](crate::raft::interface::event::Event::SnapshotSent) later.
+    /// Starts sending `message` with a snapshot of `view`. Returns false if the transfer cannot start. Otherwise the
+    /// raft thread later receives [`Event::SnapshotSent`](crate::raft::interface::event::Event::SnapshotSent).
     fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool;
 
     /// Sends a member a probe that is larger than any packet. Unless it gets lost, the raft thread gets

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 /// File name suffix of the stores built from received snapshots.
 pub(crate) const SUFFIX: &str = ".snap.db";
 
-/// The stores that were made from received snapshots, by raft index. A start fails if the log has a snapshot mark but
-/// its store is missing. So files get their names and are removed under this lock.
+/// The stores built from received snapshots, keyed by raft index. Startup fails if the WAL has a snapshot mark whose
+/// store is missing, so files are renamed and removed only under this lock.
 #[derive(Debug, Default)]
 pub struct ReceivedSnapshots(Mutex<BTreeMap<u64, ReceivedStore>>);
 

@@ -28,15 +28,15 @@ pub enum Event {
     Renew(RenewalWaiter),
     /// A raft message of another member.
     Message(Box<Message>),
-    /// A message to that member was lost.
+    /// A message to the given peer was lost.
     Unreachable(u64),
-    /// The process of that member seems to have ended.
+    /// The given peer's process appears to have exited.
     Down(u64),
-    /// That member has opened a new stream.
+    /// The given peer opened a new stream.
     Connected(u64),
-    /// That member has answered a large probe after this time, or the probe was refused.
+    /// The round-trip time of a large probe to the given peer, or `None` if the probe was rejected.
     Probed(u64, Option<std::time::Duration>),
-    /// A snapshot has reached that member (true), or has not.
+    /// A snapshot transfer to the given peer finished. The flag is true on success.
     SnapshotSent(u64, bool),
     /// Transfer leadership to the given member.
     Transfer(u64),
@@ -46,17 +46,17 @@ pub enum Event {
     Matched(oneshot::Sender<Option<Vec<(u64, u64)>>>),
     /// Records up to this revision are visible in the database file.
     Flushed(etched_mvcc::Revision),
-    /// The append of this number, and all before it, are on disk.
+    /// All appends up to and including this sequence number are on disk.
     Persisted(u64),
     /// The log thread, the apply thread or a check of the store has failed. The member ends.
     Failed(Box<Fatal>),
-    /// The physical part of a compaction is in the file: its waiters can be answered.
+    /// The compacted records have been removed from the database file, so these clients can get their responses.
     RecordsRemoved(Vec<Waiter>),
     /// The hash of a compaction is done, so its old records can be removed.
     HashDone,
     /// Something that the raft thread waits for may have happened.
     Wake,
-    /// End after a last checkpoint.
+    /// Shut down after a final checkpoint.
     Stop,
 }
 

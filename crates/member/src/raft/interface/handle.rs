@@ -40,7 +40,7 @@ pub struct RaftHandle {
     pub(crate) leader_changed: Notify,
     /// Woken when an entry that raises an alarm is applied.
     pub(crate) alarm_raised: Notify,
-    /// Entries up to this index are older than this start. Their changes are not logged again.
+    /// Entries up to this index are replayed at startup. Their changes are not logged again.
     pub(crate) replayed: u64,
     /// The member's memory budgets, including the budget for entries in flight.
     pub budgets: Budgets,
@@ -105,8 +105,8 @@ impl RaftHandle {
         }
     }
 
-    /// Whether the process has just been paused for more than half an election timeout. Always false for a single member,
-    /// which has no ticks, and whose clients cannot have gone on without it.
+    /// Returns whether the process just resumed from a pause of more than half an election timeout. Always false for a
+    /// single member: it has no ticks, and its clients cannot have failed over to another member.
     pub fn has_just_resumed(&self, config: &Config) -> bool {
         !self.status.is_sole_leader.load(Ordering::Acquire)
             && self.pauses.has_just_resumed(clock::now(), config.election_timeout / 2)

@@ -17,9 +17,9 @@ pub struct Inbox<E> {
 #[derive(Debug)]
 struct Queue<E> {
     events: Vec<E>,
-    /// The consumer is a thread that waits for `arrived`.
+    /// Whether a consumer thread is blocked on `arrived`.
     asleep: bool,
-    /// The consumer is a task that waits.
+    /// The waker of a waiting consumer task.
     waker: Option<Waker>,
     closed: bool,
 }
@@ -36,8 +36,8 @@ impl<E> Inbox<E> {
         Self { queue: Mutex::new(queue), arrived: Condvar::new() }
     }
 
-    /// Adds an event. Wakes the consumer only if it sleeps. A closed inbox drops the event, and with it the channel to
-    /// its sender.
+    /// Adds an event, and wakes the consumer if it is asleep. A closed inbox drops the event, which closes any response
+    /// channel in it.
     pub fn push(&self, event: E) {
         let mut queue = self.queue.lock();
         if !queue.closed {

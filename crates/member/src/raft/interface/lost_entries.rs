@@ -15,13 +15,14 @@ use crate::repair::evidence::history::LogHistory;
 pub(crate) const MARKER: &str = etched_datadir::paths::LOST_ENTRIES;
 /// The file begins with this text and the index.
 const MARKER_PREFIX: &str = "another member knows that this member has acknowledged commit index ";
-/// The rest of a longer file is not read.
+/// Maximum number of bytes read from the marker file.
 const BYTES_MAX: usize = 64 << 10;
 
 /// The contents of the marker file.
 #[derive(Debug)]
 pub(crate) struct LostEntries {
-    /// The log lacks this entry. 0 if the file cannot be read; then only an operator removes it.
+    /// Index of an entry missing from the raft log. 0 if the marker file is unreadable, in which case only an operator
+    /// can remove the file.
     pub(crate) index: u64,
     /// The history of a member that has the entry.
     pub(crate) witness: Option<LogHistory>,

@@ -23,7 +23,7 @@ pub struct RaftStatus {
     pub applied: AtomicU64,
     /// Readers may see the changes of entries up to this index, although their batch is not finished.
     pub(crate) visible: AtomicU64,
-    /// The flusher has got the changes of all entries up to this index.
+    /// The changes of all entries up to this index have been queued for the flusher.
     pub(crate) handed_to_flusher: AtomicU64,
     /// The database file has all entries up to this index.
     pub(crate) stored: AtomicU64,

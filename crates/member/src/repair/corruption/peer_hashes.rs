@@ -251,8 +251,9 @@ pub async fn hash_with_permit(
     }
 }
 
-/// Acquires a permit, and runs `work` on its own thread. `work` gets a function that returns whether the caller still
-/// waits. The permit is held until the thread ends, even if the caller has cancelled. None if the thread panicked.
+/// Acquires a permit and runs `work` on a new thread. `work` receives a function that returns whether the caller is
+/// still waiting. The permit is held until the thread exits, even if the caller cancels. Returns `None` if the thread
+/// panicked.
 pub(crate) async fn spawn_with_permit<T: Send + 'static>(
     lifecycle: &Lifecycle,
     permits: &Arc<Semaphore>,

@@ -11,7 +11,8 @@ use etched_mvcc::KvHash;
 
 use super::peer_hashes::{PeerHash, PeerHashError, PeerResult};
 
-/// This member's hashes: before the others were asked, and after a read index that followed their responses.
+/// The local member's hashes. `first` is computed before the peers are queried, and `second` after their responses and
+/// a read index.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LocalHashes {
     pub(super) id: u64,

@@ -4,9 +4,9 @@
 use etched_transport::peer_urls;
 use parking_lot::Mutex;
 
-/// Further callers are ignored until the list is taken.
+/// Maximum number of recorded callers. Further callers are ignored until the list is drained.
 const CALLERS_MAX: usize = 8;
-/// Further URLs of a caller are ignored.
+/// Maximum number of URLs recorded per caller.
 const URLS_MAX: usize = 4;
 
 #[derive(Debug, Default)]

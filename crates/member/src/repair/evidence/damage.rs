@@ -69,7 +69,8 @@ pub enum DataFault {
     FullDisk(FullDisk),
 }
 
-/// What a member knew when it stopped for a full disk. The file `peers` may be out of date on such a disk.
+/// A member's state at the time it stopped because of a full disk. It is kept in memory, because the `peers` file may
+/// be stale on such a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FullDisk {
     pub(crate) own: Caller,
@@ -104,7 +105,7 @@ impl Damage {
             StartError::Consensus(StoreAheadOfLog { .. })
             | StartError::BadMetadata { .. }
             | StartError::LogMissing { .. } => DamageKind::Member,
-            // The start reads the first sector to find out whether the file is etcd's.
+            // Startup reads the first sector to detect whether the file is an etcd database.
             StartError::TakeOver { reason, .. } if is_bad_sector(reason, &paths.store) => {
                 DamageKind::Store
             }

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 /// The term of the initial entries written by a bootstrap or a restore. Every leader has a higher term.
 pub(crate) const FIRST_TERM: u64 = 1;
-/// The origin of a cluster that has begun with an empty store.
+/// The `origin` of a cluster that started with an empty store.
 pub(crate) const EMPTY_ORIGIN: i64 = 1;
-/// The origin of a cluster that began before any of its members kept a history.
+/// The `origin` of a cluster that was created before any of its members recorded a history.
 pub(crate) const UNRECORDED_ORIGIN: i64 = 0;
 
 /// The maximum number of terms. Beyond it, the two oldest and the newest terms are kept.
@@ -33,7 +33,7 @@ pub struct LogHistory {
     terms: Vec<Term>,
 }
 
-/// All entries from `first` to `last` have this term. Others may have it too.
+/// A range of entries, `first` to `last`, that are known to have this term. The term may extend beyond the range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Term {
     term: u64,

@@ -22,7 +22,7 @@ use crate::peers::links::client::{PeerClient, PeerRequest};
 pub const PREFIX: &str = "/etched/";
 /// Takes a [`StatusRequest`], and returns a [`Status`].
 pub const STATUS: &str = "/etched/status";
-/// Takes a [`StoreRequest`], and returns the rows of the store. Their position is in the header [`MARK`].
+/// Takes a [`StoreRequest`] and returns the rows of the store. The [`MARK`] header contains the store's raft position.
 pub const STORE: &str = "/etched/store";
 pub const MARK: &str = "x-etched-mark";
 /// Takes a [`JoinRequest`], and returns [`Joined`].
@@ -45,7 +45,7 @@ pub struct Caller {
 pub struct StatusRequest {
     /// Whether the receiver should confirm its view with a quorum before responding.
     pub confirm: bool,
-    /// The peer URLs of the sender, if it waits for its repair.
+    /// The sender's peer URLs if it is waiting to be repaired, otherwise empty.
     #[serde(default)]
     pub waiting: Vec<String>,
     /// If the sender is in standby: its peer URLs and the name of the reason. The sender's client ports are closed, so
@@ -175,7 +175,8 @@ pub struct RollingRequest {
     pub to: u64,
 }
 
-/// A field is None if the member has not applied these entries yet, or did so too long ago.
+/// The response to a rolling hash request. A field is `None` if the member has not applied the entries yet, or no
+/// longer has their hashes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RollingHash {
     /// Hash of the revision, the leases and the users after the last entry.

@@ -10,7 +10,7 @@ use super::refusal::{REPAIRS_MAX, REPAIRS_WINDOW, Refusal};
 /// Maximum number of removals to remember. The oldest are dropped.
 const REMOVALS_MAX: usize = 64;
 
-/// A member was removed so that the process at its URLs could join again.
+/// Marks a removal that was made so that the process at the member's URLs could rejoin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
     /// Seconds since 1970.
@@ -25,7 +25,7 @@ pub struct Removal {
     pub index: u64,
     pub member_id: u64,
     pub peer_urls: Vec<String>,
-    /// None if an operator has removed it.
+    /// `None` if an operator removed the member.
     pub replaced: Option<Replaced>,
 }
 
@@ -71,7 +71,7 @@ impl Removals {
         }
     }
 
-    /// Refuses to replace the member `id` too often.
+    /// Rejects the replacement of member `id` if the member at `urls` has been replaced too often recently.
     pub(crate) fn check_frequency(
         &self,
         id: u64,
@@ -116,7 +116,7 @@ mod tests {
 
     const DAY: u64 = REPAIRS_WINDOW.as_secs();
 
-    /// Removals at time 0: the URL, and for a replacement whether the log was missing.
+    /// Builds removals at time 0. Each item is a peer URL and, for a replacement, whether the WAL was missing.
     fn removals_with(all: &[(&str, Option<bool>)]) -> Removals {
         let mut removals = Removals::default();
         for ((url, without_log), index) in all.iter().zip(1..) {

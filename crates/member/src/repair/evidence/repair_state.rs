@@ -34,12 +34,12 @@ pub struct RepairState {
     pub(crate) secret: Option<JoinSecret>,
     /// The member's start time, since the Unix epoch.
     pub(crate) unix_start: Duration,
-    /// Without [`LogHistory::served`], which follows from the members.
+    /// The local history. [`LogHistory::served`] is left empty, because it is derived from the member list.
     pub(crate) history: Mutex<LogHistory>,
     pub(crate) forks: Forks,
     pub(crate) removals: Mutex<Removals>,
     pub(crate) promotes_itself: AtomicBool,
-    /// Woken when the history or the removals have a new fact.
+    /// Notified when the history or the list of removals changes.
     pub(crate) changed: Notify,
     /// Woken when a member that keeps a history connects.
     pub(crate) peer_connected: Notify,

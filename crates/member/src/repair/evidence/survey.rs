@@ -1,4 +1,4 @@
-//! Asks the other members what they are doing.
+//! Queries the status of all peers. The collected responses are called a survey.
 
 use std::time::Duration;
 
@@ -137,12 +137,12 @@ impl Survey {
         known.copied().max().unwrap_or(0)
     }
 
-    /// The member at these peer URLs, as each of the others knows it.
+    /// Returns the member at `urls` from the member list of each running peer.
     pub(crate) fn listed_at(&self, urls: &[String]) -> impl Iterator<Item = &Member> {
         self.views().filter_map(|view| find_by_urls(&view.members, urls))
     }
 
-    /// One phrase for each other member.
+    /// Returns a short description of each peer's status, for the operator.
     pub fn describe(&self) -> Vec<String> {
         let phrase = |(urls, status): &(Vec<String>, Result<Status, CallError>)| {
             let what = match status {

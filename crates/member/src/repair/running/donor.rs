@@ -98,8 +98,8 @@ async fn check_sender(
     }
 }
 
-/// Fails while the alarm CORRUPT names this member or the whole cluster. A copy of its store would be a second vote for
-/// suspect data.
+/// Fails while a CORRUPT alarm is active for this member or the whole cluster. Copying the store would give suspect
+/// data a second vote in hash comparisons.
 pub(super) fn check_no_corrupt_alarm(member: &MemberState) -> Result<(), Refusal> {
     let is_accused = |id| member.cluster().alarms.contains(&(id, AlarmType::Corrupt as i32));
     if is_accused(0) || is_accused(member.member_id) { Err(Refusal::Corrupt) } else { Ok(()) }

@@ -24,7 +24,7 @@ use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use crate::store::upkeep::alarm;
 
-/// The pause between two surveys. A follower has this time to free space, as one that replays a compaction does.
+/// Interval between peer surveys. It gives a follower time to free space, for example by replaying a compaction.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Watches for a full disk, and returns after stopping the member because of one.

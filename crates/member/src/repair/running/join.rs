@@ -64,7 +64,7 @@ pub(super) async fn admit(state: &MemberState, request: JoinRequest) -> Result<J
     Ok(joined(added.id, members))
 }
 
-/// The sender must belong to this cluster, and be the process that the members reach at each of its URLs.
+/// Checks that the sender belongs to this cluster, and that it is the process listening at each of `urls`.
 async fn check_sender(
     member: &MemberState,
     request: &JoinRequest,

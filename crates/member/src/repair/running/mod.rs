@@ -1,12 +1,13 @@
-//! Detects damaged and diverged data, and helps peers that have such data.
+//! Detects damaged or diverged data on a running member, and helps peers to repair theirs.
 //!
 //! ```text
-//! damage: a start fails, a read fails, compare ─┬─ the store: the member keeps its id and its log ──> donor, store
-//!                                               └─ the log, or no data: it has forgotten promises ──> join, promote
-//! sound data that differ: history, verdict ──> the member stops, and changes no file
+//! damaged database file ──> the member keeps its id and its WAL ──> donor, store
+//! damaged WAL, or no data ──> the member has lost its votes, and needs a new id ──> join, promote
+//! intact data that differs ──> history, verdict ──> the member stops, and changes no file
 //! ```
-//! Data are replaced only if they are missing or proven bad. A member does not run during its repair, so it neither
-//! votes nor serves requests. That side of a repair is in [`standby`](crate::repair::standby).
+//! Damage is found by a failed startup, a failed read or a hash comparison. Data is replaced only if it is missing or
+//! proven bad. A member does not run during its repair, so it neither votes nor serves requests. That side of a repair
+//! is in [`standby`](crate::repair::standby).
 
 pub(crate) mod compare;
 pub mod donor;

@@ -20,8 +20,9 @@ use crate::repair::evidence::survey;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
-/// The flusher's capacity at 128 MiB of free disk space. With less space, etcd soon exits. When one member is full,
-/// peers with volumes of the same size are expected to be below this.
+/// A member reports low space if the flusher's capacity is below this, which corresponds to 128 MiB of free disk space.
+/// With less space, etcd soon exits. When one member is full, peers with volumes of the same size are expected to be
+/// below this.
 const LOW_SPACE_CAPACITY_BYTES: usize = 16 << 20;
 
 /// The body of a successful response.

@@ -76,7 +76,8 @@ impl LocalLog {
     pub(crate) fn history(&self, mut saved: LogHistory) -> LogHistory {
         let committed = self.entries.iter().rfind(|(index, _)| *index <= self.hard_state.commit);
         let (index, term) = committed.copied().unwrap_or((self.mark.index, self.mark.term));
-        // A member that has stopped before its first election has a mark too, but it has saved its origin.
+        // A member that stopped before its first election also has a snapshot mark. Its saved origin distinguishes it
+        // from a restored member.
         let was_empty = saved.origin == Some(EMPTY_ORIGIN);
         saved.truncate(index, term);
         let is_restored = self.mark.index > 0 && self.last().1 <= FIRST_TERM && !was_empty;

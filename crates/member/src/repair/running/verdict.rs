@@ -27,7 +27,8 @@ pub(super) enum HashVoteOutcome {
     Split,
     /// A quorum has another hash. This member stops, and an operator decides.
     Outvoted,
-    /// A quorum has another hash, and one of its processes has agreed with this one before. This member is repaired.
+    /// A quorum has a different hash, and includes a process that previously agreed with the local one. The local
+    /// member is repaired.
     Diverged,
 }
 

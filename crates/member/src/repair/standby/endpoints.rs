@@ -79,7 +79,7 @@ impl StandbyEndpoints {
         self.free_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Makes the ticket for a request to the member with these URLs. The previous one is no longer valid.
+    /// Creates the ticket for a request to the member at `helper`, and invalidates the previous ticket.
     pub(super) fn ticket_for(&self, helper: &[String]) -> Ticket {
         let ticket = Ticket::random();
         self.standby.lock().digest = Some(ticket.digest(helper));

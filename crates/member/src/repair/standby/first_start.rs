@@ -46,7 +46,7 @@ pub(super) fn decide(config: &Config, survey: &Survey) -> FirstStart {
                 && view.members.iter().any(|member| member.id == own.member_id)
         })
     };
-    // The start itself reports flags that describe no cluster or name no peer to join.
+    // If the flags describe no valid cluster or name no peer to join, proceed and let startup report the error.
     if survey.0.is_empty()
         || is_new && InitialCluster::for_new_cluster(config).map_or(true, is_configured)
     {

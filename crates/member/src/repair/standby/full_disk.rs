@@ -1,4 +1,4 @@
-//! Keeps a member with a full disk away from clients, until it has more space or its cluster needs it.
+//! Keeps a member with a full disk in standby until it has more space or its cluster needs it.
 
 use std::time::Duration;
 

@@ -17,7 +17,7 @@ use crate::state::gate::Gate;
 /// within that time.
 const LISTEN_TIMEOUTS: u32 = 2;
 
-/// `damage` is None if the member has no data.
+/// Runs one standby step for a member without a usable WAL. `damage` is `None` if the member has no data.
 pub(super) async fn step<D: Disk>(
     round: &mut StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,
@@ -36,7 +36,8 @@ pub(super) async fn step<D: Disk>(
             let may_start = has_listened || survey.views().next().is_some();
             return Ok(if may_start { Step::Start } else { Step::wait_for_peers(has, None) });
         }
-        // The start performs the same checks as without the gate. It queries only the members named in the flags.
+        // Startup performs the same checks as without the `AutoJoin` gate. It queries only the members named in the
+        // flags.
         (None, _) if is_hopeless && config.initial_cluster.len() > 1 => {
             tracing::warn!("this member has the gate AutoJoin, but the running ones do not");
             return first_start::refuse_if_peers_restored(config, survey).map(|()| Step::Start);
@@ -93,7 +94,7 @@ fn request<D: Disk>(
     }
 }
 
-/// Sets the old files aside, now that the cluster has removed their member.
+/// Quarantines any damaged files and starts with the id in `joined`. The cluster has already removed the old member.
 fn start_with_new_id<D: Disk>(
     round: &StandbyState<'_, D, impl StandbyHost>,
     joined: Joined,

@@ -44,7 +44,7 @@ use round::{StandbyState, Step, Wait, io};
 
 /// The delay between surveys of the peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The time between two log lines of a member that waits.
+/// Interval between the log messages of a waiting member.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time that a member with intact data waits for unresponsive peers.
 const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ pub struct Start<'s, D> {
     secret: Option<&'s JoinSecret>,
     files: RepairFiles<D>,
     finding: Option<DataFault>,
-    /// None if reading the files again would abort the process.
+    /// Delay before the files are checked again. `None` if reading them again would abort the process.
     recheck_after: Option<Duration>,
     repairs: u32,
 }
@@ -226,7 +226,7 @@ fn refuse_different_data<D>(files: &RepairFiles<D>, finding: &DataFault) -> Resu
     )))
 }
 
-/// Whether a member with this finding goes to standby. Otherwise it exits.
+/// Returns whether a member with the fault `finding` enters standby instead of exiting.
 pub fn can_enter_standby<D: Disk>(
     config: &Config,
     files: &RepairFiles<D>,
@@ -237,7 +237,8 @@ pub fn can_enter_standby<D: Disk>(
             || has_peers(config, files))
 }
 
-/// Whether a member that has just heard of its removal was replaced while its volume was missing. It then joins again.
+/// Returns whether a member that just learned of its removal was replaced while its volume was missing. Such a member
+/// rejoins.
 pub(crate) async fn was_replaced(member: &MemberState) -> bool {
     let own = member.cluster().members.get(&member.member_id).map(|own| own.peer_urls.clone());
     let Some(urls) = own.filter(|_| member.config.has(Gate::AutoJoin)) else { return false };

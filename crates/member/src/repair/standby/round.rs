@@ -124,7 +124,7 @@ pub(super) struct StandbyState<'r, D, M> {
     pub(super) saved: Option<PeersFile>,
     pub(super) has_log: bool,
     pub(super) began: Instant,
-    /// The members from which a transfer of the store has failed, once for each failure.
+    /// The donors whose store transfer failed, with one entry per failure.
     pub(super) failed_donors: Vec<u64>,
     /// The last index of a donor's store from which the local WAL could not continue.
     pub(super) unusable_index: Option<u64>,
@@ -135,7 +135,7 @@ pub(super) struct StandbyState<'r, D, M> {
 }
 
 impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
-    /// Makes the checks that need no other member.
+    /// Creates the standby state, and runs the checks that need no peer.
     pub(super) fn new(
         config: &'r Config,
         secret: Option<&'r JoinSecret>,

@@ -39,7 +39,7 @@ pub(super) fn step<D: Disk>(
     if round.finding.is_none() && loss.is_none() && !needs_log_check(round, survey) {
         return Ok(Step::Start);
     }
-    // The start reports a log that cannot be read, and waits for one that is locked.
+    // Leave these cases to startup, which reports an unreadable WAL and waits for a locked one.
     let Ok(Some(read)) = round.log() else { return Ok(Step::Start) };
     let (log, history) = &*read;
     let own = log.caller;
@@ -61,7 +61,7 @@ pub(super) fn step<D: Disk>(
     }
 }
 
-/// Whether the responses give a reason to read the log, which takes time.
+/// Returns whether the peers' responses justify reading the WAL, which is slow.
 fn needs_log_check<D: Disk>(
     round: &StandbyState<'_, D, impl StandbyHost>,
     survey: &Survey,

@@ -38,7 +38,7 @@ pub(super) async fn step<D: Disk>(
     if survey.has_active_fork(log.caller, round.own_urls(), history) {
         return Ok(Step::wait_on_fork(round.config, survey, &has));
     }
-    // The new store would hide that the log is an older copy.
+    // Record lost entries first, because the new store would hide that the WAL is an outdated copy.
     let applied = survey.applied_by(log.caller, history);
     let (last, _) = log.last();
     let disk = &round.files.disk;

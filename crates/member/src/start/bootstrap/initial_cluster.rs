@@ -18,8 +18,8 @@ use crate::state::config::Config;
 pub struct InitialCluster {
     pub member_id: u64,
     pub cluster_id: u64,
-    /// The members that the first entries of the log add, by their ids. Empty if this member joins a cluster, because
-    /// then it gets these entries from the leader.
+    /// The members added by the first raft log entries, sorted by id. Empty when joining an existing cluster, because
+    /// the leader then sends those entries.
     pub initial_members: Vec<Member>,
     /// When joining an existing cluster, its members. They are used until the raft log has been replicated.
     pub remotes: Vec<Member>,
@@ -75,8 +75,8 @@ impl InitialCluster {
         })
     }
 
-    /// For a restart: the cluster of the first start, which may have been interrupted before the log had its first
-    /// entries.
+    /// Returns the configured initial cluster for a restart. The first startup may have been interrupted before it
+    /// wrote the initial WAL entries.
     pub fn for_restart(config: &Config) -> Option<Self> {
         match config.initial_cluster_state {
             ClusterState::New => Self::for_new_cluster(config).ok(),

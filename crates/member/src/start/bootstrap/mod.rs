@@ -72,7 +72,7 @@ pub struct MemberParts<D: Disk> {
     pub catch_up: CatchUp,
 }
 
-/// What a member gets from the process in which it runs.
+/// The resources that the host process provides to a member.
 pub struct Environment {
     pub peer_client: PeerClient,
     pub links: NetworkSetup,
@@ -92,7 +92,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// For a start at the current time, without links to other members.
+    /// Creates an environment that starts at the current time and has no peer network.
     pub fn new(peer_client: PeerClient, network_threads: usize) -> Self {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
@@ -141,7 +141,8 @@ pub fn boot<D: Disk>(
         min_ttl: etched_lease::min_ttl(config.heartbeat_interval, config.election_timeout),
         checkpoints: config.has(Gate::LeaseCheckpoint).then_some(config.lease_checkpoint_interval),
     };
-    // After damage, all records are verified. Otherwise the server would serve again until it reaches the damaged page.
+    // After damage was detected, verify all records. Otherwise the server would serve requests until it hits the
+    // damaged page again.
     let was_damaged =
         disk.open(&paths.read_all_records(), etched_wal::disk::OpenMode::Read).is_ok();
     let read = if was_damaged { LoadedStore::read } else { LoadedStore::read_for_member };
@@ -430,9 +431,8 @@ fn save_first_entries<D: Disk>(
     Ok((hard_state, entries))
 }
 
-/// Restart: opens the log at the newest snapshot mark that the store's checkpoint covers. In a cluster it opens the log
-/// at an earlier mark, so that there are entries for members that are behind. Without them, each of these members would
-/// need a snapshot of the whole store.
+/// Opens the WAL on a restart, at the newest snapshot mark covered by the store's checkpoint. In a cluster, an earlier
+/// mark is used to retain entries for lagging members, which would otherwise need a full snapshot.
 fn reopen_log<D: Disk>(
     config: &Config,
     begins: Option<&InitialCluster>,
@@ -575,7 +575,8 @@ mod tests {
     fn a_mark_whose_snapshot_is_gone_is_no_place_to_start_from_when_the_log_has_passed_it() {
         let disk = SimDisk::new();
         let member = || {
-            // Only a defragmentation moves the store's checkpoint, and it writes no mark.
+            // With this setting, only a defragmentation advances the store's checkpoint, and it writes no snapshot
+            // mark.
             let config = Config { checkpoint_log_bytes: u64::MAX, ..config() };
             start_as(&disk, config).unwrap_or_else(|error| panic!("{error}"))
         };
@@ -604,7 +605,7 @@ mod tests {
         assert_eq!(member().state.reader.current_revision(), 61);
     }
 
-    /// In the log on disk, only the entry before the last one is committed.
+    /// The hard state on disk marks only the second-to-last entry as committed.
     #[test]
     fn the_last_write_of_a_lone_member_that_was_killed_stays_when_it_is_forced() {
         let disk = SimDisk::new();

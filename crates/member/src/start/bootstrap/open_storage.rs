@@ -41,7 +41,7 @@ pub fn open_storage<D: Disk>(
 ) -> Result<StorageAndDatabase<D::File>, StartError> {
     let paths = config.paths();
     etched_datadir::restore::check_no_unfinished(disk, &config.data_dir)?;
-    // A member that joins a cluster gets the data from there.
+    // Skip this check when joining a cluster, because the member then gets its data from its peers.
     if config.initial_cluster_state == ClusterState::New {
         data_below::check(disk, &config.data_dir)?;
     }

@@ -49,8 +49,8 @@ pub async fn refuse_running_cluster(
     Ok(())
 }
 
-/// Refuses to start a member that has lost its data: the other members know that it has served before. As a new member
-/// it would forget its votes.
+/// Refuses to start a member that has no data although its peers know that it has served clients. Such a member has
+/// forgotten its votes.
 fn refuse_bootstrapped(config: &Config, own: u64, existing: &[Member]) -> Result<(), StartError> {
     let known = existing.iter().find(|member| member.id == own);
     if known.is_some_and(|member| !member.client_urls.is_empty()) {

@@ -49,7 +49,8 @@ async fn best(answers: impl Iterator<Item = impl Future<Output = Voter>>) -> Vot
     join_all(answers).await.into_iter().max().unwrap_or(Voter::Absent)
 }
 
-/// A URL that several members advertise, such as that of `localhost` or of a load balancer, may lead to any of them.
+/// Returns the client URLs that only `voter` advertises. A shared URL, such as `localhost` or a load balancer, may lead
+/// to any member.
 fn exclusive_client_urls<'m>(
     voter: &'m Member,
     members: &'m [Member],
@@ -85,7 +86,8 @@ impl Prober<'_> {
         if response.is_ok_and(is_own) { Voter::Runs } else { Voter::Absent }
     }
 
-    /// `/metrics` needs no authentication, and identifies the member in both etcd and etched.
+    /// Probes a client URL through `/metrics`, which needs no authentication and identifies the member in both etcd and
+    /// etched.
     async fn ask_client_url(&self, url: &str) -> Voter {
         match self.client.request(url, PeerRequest::get("/metrics"), self.timeout).await {
             Ok(response) => read_metrics(&response.body, self.voter),

@@ -41,7 +41,7 @@ pub(crate) struct DiskState {
     log_is_full: AtomicBool,
     /// A write or a sync of the log has failed on a full volume.
     pub(crate) log_lacked_space: AtomicBool,
-    /// The other members may be able to go on without this one, so a full disk raises no alarm yet.
+    /// Set while the peers may be able to continue without this member. A full disk then does not raise the alarm yet.
     pub(crate) defers_alarm: AtomicBool,
     /// Notified when an operation runs out of space.
     pub(crate) found_full: Notify,

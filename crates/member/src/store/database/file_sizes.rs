@@ -1,9 +1,10 @@
-//! The sizes of the store, for threads that must not wait for the disk.
+//! Caches the sizes of the store for threads that must not block on the disk.
 //!
-//! The quota counts the rows, as if their pages were well filled. So all members count alike, whatever the layout of
-//! their files is. The pages can be twice their rows.
+//! The quota counts row bytes, as if pages were densely filled, so all members get the same result regardless of their
+//! file layout. The pages can take twice as much space as their rows.
 //!
-//! Invariant: a record counts once, on its way to the file or in it. Each measure says which records it includes.
+//! Invariant: each record is counted once, either as pending or as stored. Each measurement states which records it
+//! includes.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Release};

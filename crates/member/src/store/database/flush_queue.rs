@@ -40,7 +40,7 @@ const STEP_COMMITS: usize = 8;
 /// On a nearly full disk, a step is limited to the pending-bytes limit divided by this value. WAL space is freed only
 /// after a step commits, so several small steps may fit where one large step would not.
 const STEP_CAPACITY_DIVISOR: usize = 4;
-/// If the new value of a row has this many bytes, an older waiting value of the same row is dropped.
+/// A row value of at least this size replaces an older queued value of the same row.
 const LARGE_ROW: usize = 4096;
 
 /// The new value of a row. None deletes the row.
@@ -53,7 +53,7 @@ pub struct FlushQueue {
     commit_bytes: usize,
     state: Mutex<State>,
     changed: Condvar,
-    /// Removed records that are still in the file.
+    /// Number of compacted records that have not been removed from the file yet.
     pub(crate) removing: AtomicUsize,
     /// Whether a compaction will drop further records. Apply sets this.
     pub(crate) sweeping: AtomicBool,
@@ -103,7 +103,7 @@ pub(crate) struct FlushStep {
     pub(crate) dropped: Batch,
     /// Notified when this step has been committed to the file.
     pub(crate) committed: Vec<oneshot::Sender<()>>,
-    /// The step is due at once.
+    /// Whether the step must be committed without delay.
     is_urgent: bool,
     /// When the oldest change was added. None if there is no change.
     pub(crate) since: Option<Instant>,
@@ -216,10 +216,10 @@ impl FlushQueue {
     pub fn commit_now(&self) -> oneshot::Receiver<()> {
         let (done, wait) = oneshot::channel();
         let mut state = self.state.lock();
-        // After a stop, the flusher may not look at the queue again, and a thread that waited for it would block the
-        // end of the member.
+        // After a stop, the flusher may never read the queue again. A thread waiting for the commit would then block
+        // shutdown.
         if !state.stop {
-            // Complete steps are written before it.
+            // The open step is written after all complete steps, so its commit covers every queued change.
             state.open.committed.push(done);
             self.changed.notify_one();
         }
@@ -266,7 +266,7 @@ impl FlushQueue {
         self.disk_capacity_bytes.load(Ordering::Relaxed)
     }
 
-    /// The limit that the free space sets for the bytes of a step.
+    /// Returns the maximum size of a step, given the free disk space.
     pub(crate) fn step_capacity_bytes(&self) -> usize {
         (self.disk_capacity_bytes() / STEP_CAPACITY_DIVISOR).max(self.commit_bytes)
     }
@@ -368,7 +368,7 @@ impl FlushQueue {
 
     /// Returns a step that could not be written to the front of the queue.
     pub(crate) fn put_back(&self, step: FlushStep) {
-        // A step without changes of its own is dropped. Its removals are back in their batch already.
+        // Drop a step that contains only removals. They have already been returned to their batch.
         if step.since.is_some() || !step.committed.is_empty() {
             self.state.lock().full.push_front(step);
         }

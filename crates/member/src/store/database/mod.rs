@@ -22,7 +22,7 @@ use crate::store::database::file_sizes::FileSizes;
 use crate::store::database::flush_queue::FlushQueue;
 use crate::store::database::own_alarm::OwnAlarm;
 
-/// Usual bytes of the key index for a key, and for each of its records.
+/// Typical size in the key index of one key and of one record, in bytes.
 const INDEX_KEY_BYTES: usize = 96;
 const INDEX_RECORD_BYTES: usize = 32;
 /// A frozen copy may retain at most the memory limit divided by this value.
@@ -107,7 +107,7 @@ impl Store {
         StoreSizes { total_bytes: file.max(in_use), in_use_bytes: in_use }
     }
 
-    /// Bytes that stay free for the tombstones of all keys with a lease, as the flusher has last measured them.
+    /// Returns the bytes reserved for the tombstones of all leased keys, as last measured by the flusher.
     pub(crate) fn lease_reserve(&self) -> u64 {
         self.lease_reserve.load(Ordering::Relaxed)
     }
@@ -140,7 +140,8 @@ impl Store {
         self.storage.note_logged(unstored_bytes > budget / 3 || self.flush.has_little_space());
     }
 
-    /// Whether the memory `limit` allows a frozen copy. It keeps the memory table, and at worst the whole key index.
+    /// Returns whether a frozen copy of the store fits within the memory `limit`. Such a copy retains the memory table
+    /// and, in the worst case, the whole key index.
     pub(crate) fn has_memory_for_frozen_copy(&self, reader: &Reader, limit: Option<usize>) -> bool {
         let records = self.storage.view().counts().records as usize;
         let index = reader.key_count() * INDEX_KEY_BYTES + records * INDEX_RECORD_BYTES;

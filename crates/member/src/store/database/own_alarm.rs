@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// An alarm that appears later than this after the last proposal does not come from that proposal.
+/// Maximum delay between a proposal and an alarm that is attributed to it.
 const PROPOSAL_TTL: Duration = Duration::from_secs(60);
 
 /// Who raised the NOSPACE alarm of this member.

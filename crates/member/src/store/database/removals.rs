@@ -15,9 +15,10 @@ use etched_storage::Table;
 
 use crate::raft::interface::event::Waiter;
 
-/// With this many waiting records, the sweep has to wait. Each record takes 16 bytes.
+/// Maximum number of records queued for removal before the sweep pauses. Each takes 16 bytes.
 pub const WAITING_MAX: usize = 1_000_000;
-/// Largest batch. If a sweep has more records, there are several batches. Two of them may wait at the same time.
+/// Maximum number of records per batch. A larger sweep is split into several batches, two of which may be queued at
+/// once.
 const BATCH_MAX: usize = WAITING_MAX / 2;
 /// Records that one commit removes. That takes a few milliseconds of CPU time.
 pub const SLICE: usize = 1_000;
@@ -27,9 +28,9 @@ type Row = (Table, Bytes, Option<Bytes>);
 /// Records to remove from the file, and the clients that wait for that.
 #[derive(Debug, Default)]
 pub struct RecordRemovals {
-    /// Sorted in descending order, so that slices come off the end.
+    /// The batch being removed. It is sorted in descending order, so that slices come off the end.
     current: Batch,
-    /// In the order of the sweep.
+    /// The batch being collected, in sweep order.
     next: Batch,
 }
 
@@ -79,7 +80,7 @@ impl RecordRemovals {
         self.next.waiters.extend(batch.waiters);
     }
 
-    /// Whether [`Self::take`] has something to return, or a client can be answered after it.
+    /// Returns whether [`Self::take`] has records to return, or a client is waiting for the current batch.
     pub(crate) const fn is_due(&self) -> bool {
         self.has_next() || !self.current.waiters.is_empty()
     }

@@ -129,7 +129,8 @@ fn a_step_without_space_frees_the_log_that_was_kept_for_other_members() {
     assert_eq!(start(&disk).node().last_index(), member.node().last_index());
 }
 
-/// Three rounds of 4 MiB, each of which is deleted and compacted, but for one key. Two rounds do not fit into 8 MiB.
+/// Builds three rounds of 4 MiB of puts. After each round, all keys but one are deleted and compacted. Two rounds do
+/// not fit into 8 MiB.
 fn rounds() -> Vec<Bytes> {
     let mut log = Vec::new();
     for round in 0..3 {

@@ -64,7 +64,8 @@ pub async fn run(member: Arc<MemberState>) -> Result<(), Error> {
     defragment(member, true).await
 }
 
-/// As [`run`], when no operator has asked for it. The copy pauses for requests, and clients are not sent to other members.
+/// Like [`run`], for an automatic defragmentation. The copy is throttled in favor of requests, and clients are not sent
+/// to other members.
 pub(crate) async fn run_automatic(member: Arc<MemberState>) -> Result<(), Error> {
     defragment(member, false).await
 }
@@ -146,8 +147,8 @@ fn copy_in_steps(raft: &RaftHandle, store: &Store, is_manual: bool) -> Result<Re
 /// Shrinks the replaced file step by step, with pauses, and frees it. Waits for other processes, but not for long. If
 /// another file is still shrinking, this one is freed at once, because otherwise many calls could leave many threads.
 fn shrink(raft: &RaftHandle, store: &Store, mut old: RetiredFile) {
-    // Otherwise the thread that drops the last view would free the file, and that can be a network thread. Each view has
-    // a time limit.
+    // Wait until all views are dropped. Otherwise the thread that drops the last one, possibly a network thread, would
+    // free the file. The wait is bounded, because each view has a time limit.
     while store.storage.has_device() && old.has_views() && !store.flush.is_stopping() {
         std::thread::sleep(READERS_POLL_INTERVAL);
     }

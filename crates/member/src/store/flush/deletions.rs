@@ -21,8 +21,8 @@ use crate::state::member::MemberState;
 use crate::store::database::disk_state::FileState;
 use crate::store::flush::space;
 
-/// A deletion of more keys may have to be measured. For fewer keys there is always space, unless the file is
-/// [`FileState::Exhausted`].
+/// Maximum number of keys that can be deleted without checking for space. Their tombstones always fit, unless the file
+/// is [`FileState::Exhausted`].
 const KEYS_MAX: usize = 100;
 /// Deletions are not measured if this many bytes are free, plus [`KEY_BYTES`] per key.
 const LOW_SPACE_BYTES: u64 = 256 << 20;

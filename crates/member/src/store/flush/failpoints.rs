@@ -1,4 +1,4 @@
-//! The failpoints of a compaction. A commit hits those of the steps that it contains.
+//! The compaction failpoints. A commit triggers the failpoint of each compaction stage that it contains.
 
 use etched_apply::applier::{FINISHED_COMPACTION, SCHEDULED_COMPACTION};
 use etched_failpoints::{Failpoint, hit};

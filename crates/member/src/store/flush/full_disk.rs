@@ -23,7 +23,7 @@ use crate::store::database::flush_queue::FlushStep;
 
 /// Time between two checks whether there is space again.
 pub(super) const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// This many checkpoints in a row can free space, see [`Flusher::idle_checkpoints`].
+/// Maximum number of consecutive idle checkpoints that can still free space; see [`Flusher::idle_checkpoints`].
 const USEFUL_CHECKPOINTS: u32 = 2;
 /// Deletions are accepted again when there is space for this many bytes of tombstones.
 const TOMBSTONES_BYTES: u64 = 1 << 20;
@@ -43,7 +43,7 @@ impl Flusher {
     /// The space that a commit of `step` must leave free.
     pub(super) fn margin(&self, step: &FlushStep) -> Margin {
         let is_short = self.lacks_space() || self.member.has_nospace_alarm();
-        // Removals, or a compaction.
+        // A step that contains only removals or a compaction frees space.
         let makes_space = step.since.is_none() || is_short && step.commit.records.is_empty();
         if makes_space {
             Margin::None

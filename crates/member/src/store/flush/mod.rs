@@ -49,7 +49,7 @@ const REMOVED_BYTES_DIVISOR: u64 = 128;
 const REMOVED_BYTES_MIN: u64 = 1 << 20;
 /// A checkpoint is due this long after the first change, so that a server without load restarts quickly.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
-/// Only the pages of a checkpoint can be counted. If a count is due, the checkpoint comes after this time.
+/// Checkpoint delay when a page count is due. Pages can be counted only at a checkpoint.
 const COUNT_DELAY: Duration = Duration::from_secs(1);
 /// Records that one commit removes on a full disk. Each may need another page until the next checkpoint.
 const FULL_DISK_SLICE: usize = removals::SLICE / 8;
@@ -108,7 +108,7 @@ impl Flusher {
         flusher
     }
 
-    /// Limits the records that wait for the file to those that will fit. Returns the free bytes of the disk.
+    /// Limits the records queued for the database file to what fits on the disk. Returns the free disk space in bytes.
     fn limit_waiting_bytes(&self) -> u64 {
         let reserve = deletions::lease_reserve(&self.member.leases.lessor.lock());
         self.member.store.set_lease_reserve(reserve);
@@ -136,7 +136,8 @@ impl Flusher {
                 self.member.store.flush.pause(full_disk::SPACE_CHECK_INTERVAL);
             }
         }
-        // A save of the key index may have made commits after the last checkpoint. The file would not be closed then.
+        // Saving the key index may have committed after the last checkpoint. Without another checkpoint, the file would
+        // not be closed cleanly.
         let storage = &self.member.store.storage;
         match storage
             .index_writer()
@@ -180,7 +181,8 @@ impl Flusher {
             >= space::checkpoint_log_bytes(&self.member.config, left)
             || self.removals_need_checkpoint()
             || self.frees_pages
-            // A replay with a lower limit would refuse a learner that was added.
+            // Checkpoint membership changes. Replaying them with a lower `--max-learners` would reject a learner that
+            // was already added.
             || step.commit.conf_state.is_some() && self.member.config.max_learners > 1
             || self.checkpoint_at().is_some_and(|at| at <= clock::now())
             || self.lacks_space();
@@ -221,7 +223,8 @@ impl Flusher {
             "the file has entry {}, which is not applied",
             self.applied.index
         );
-        // After `deletion_space`, because the raft thread stops counting the deletions up to this index.
+        // Update `stored` after `deletion_space`, because the raft thread then stops counting the deletions up to this
+        // index.
         self.member.raft.status.stored.store(self.applied.index, Ordering::Release);
         self.notify_compaction_waiters();
         Ok(should_continue)

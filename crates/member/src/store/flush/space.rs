@@ -13,9 +13,8 @@ use crate::store::database::VolumeSizes;
 /// Between two checkpoints, the log may grow by the free space divided by this. The store's file grows by about as much
 /// at the same time.
 const FREE_SPACE_DIVISOR: u64 = 8;
-/// This many bytes of records may always wait for the file: one commit that is being written, and one that is being
-/// filled. On the smallest volumes they fit into the space that is reserved for them, see
-/// [`Margin`](etched_storage::Margin).
+/// Lower bound of the byte limit on queued records. It covers one commit being written and one being filled. On the
+/// smallest volumes, these fit into the space reserved for them; see [`Margin`](etched_storage::Margin).
 const WAITING_BYTES_MIN: u64 = 2 << 20;
 /// After a full disk, new records are accepted again when there is space for this many bytes of them.
 pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_MIN;

@@ -198,7 +198,7 @@ async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() 
     assert!(tokio::time::timeout(minute, state.commit_now()).await.is_err());
 }
 
-/// Puts keys and values of these lengths that do not compress, and writes them to the file.
+/// Puts random, incompressible keys and values of the given lengths, and flushes them to the database file.
 fn put_noise(member: &mut SteppedMember<SimDisk>, seed: u64, key: usize, value: usize) {
     let mut rng = etched_sim::Rng::new(seed);
     for _ in 0..50 {

@@ -1,7 +1,8 @@
-//! Disarms the NOSPACE alarm, by the same entry as `etcdctl alarm disarm`.
+//! Disarms the NOSPACE alarm automatically, with the same entry as `etcdctl alarm disarm`.
 //!
-//! A member disarms only an alarm that it raised itself, because only it knows its quota and its disk. An empty file in
-//! the data directory remembers over a restart that it did. Any member disarms the alarm of a removed member.
+//! A member disarms only an alarm that it raised itself, because no other member knows its quota and free disk space.
+//! An empty marker file in the data directory records across restarts that the member raised the alarm. Any member may
+//! disarm the alarm of a removed member.
 
 use std::io;
 use std::sync::Arc;
@@ -161,7 +162,7 @@ async fn disarm_own(
     }
 }
 
-/// This may wait for the disk.
+/// Returns whether the disk has enough space to disarm the alarm. May block on the disk.
 fn disk_has_space(store: &Store) -> bool {
     let usable = store.sizes().total_bytes.saturating_add(store.storage.available_bytes());
     let bytes = DISK_BYTES.min(usable / FREE_DISK_DIVISOR) + store.lease_reserve();

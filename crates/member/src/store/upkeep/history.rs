@@ -1,7 +1,7 @@
-//! Watches a history that grows towards the quota.
+//! Monitors the growth of the MVCC history towards the quota.
 //!
-//! Watchers and backups need old revisions, so by default the member only warns. With a gate, the leader compacts the
-//! oldest ones when the store is nearly full.
+//! Watchers and backups need old revisions, so by default the member only logs a warning. With the `CompactNearQuota`
+//! gate, the leader compacts the oldest revisions when the store is nearly full.
 
 use std::time::{Duration, Instant};
 
@@ -120,8 +120,8 @@ async fn compact_if_due(
 mod tests {
     use super::*;
 
-    /// The store grows by a hundredth of its quota in each minute. Returns the minutes of the warnings, with the minutes
-    /// that they say are left.
+    /// Simulates a store that grows by 1% of its quota per minute. Returns the minute of each warning and the remaining
+    /// minutes that it predicts.
     fn warnings(compact_revision: impl Fn(u64) -> i64) -> Vec<(u64, u64)> {
         let start = Instant::now();
         let mut growth = Growth::new(start, 0, compact_revision(0));

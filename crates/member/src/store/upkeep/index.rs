@@ -15,7 +15,8 @@ use crate::state::background::{Threads, Throttle};
 use crate::state::clock::{self, JobTicker};
 use crate::store::database::Store;
 
-/// A smaller store is read in full at startup, which is fast enough. An existing index is kept down to half this size.
+/// Minimum store size for saving an index. A smaller store is read in full at startup, which is fast enough. An
+/// existing index is kept down to half this size.
 const STORE_BYTES_MIN: u64 = 256 << 20;
 /// The index is saved again when the changed bytes reach the store's size divided by this.
 const CHANGED_BYTES_DIVISOR: u64 = 16;
@@ -30,7 +31,7 @@ const FREE_QUOTA_DIVISOR: u64 = 10;
 const CHANGE_BYTES: u64 = 32;
 /// Chosen so that a block and its row header fill 16 pages.
 const BLOCK_BYTES: usize = (64 << 10) - 32;
-/// Blocks of one commit. They take some milliseconds.
+/// Number of blocks per commit. Writing them takes a few milliseconds.
 const STEP_BLOCKS: usize = 8;
 /// The pause after a save.
 const SAVE_COOLDOWN: Duration = Duration::from_secs(10);
@@ -158,7 +159,7 @@ pub(crate) fn run_job(
     if must_yield(store) {
         return Ok(true);
     }
-    // An interrupted save has left its blocks.
+    // Remove any blocks left behind by an interrupted save.
     remove_stale(store, &mut writer, pause)?;
     let mut outcome = (job == Job::Save).then_some(Outcome::Saved);
     // The size of a first index is not known, so it is measured before anything is written.

@@ -92,7 +92,7 @@ impl Schedule {
         None
     }
 
-    /// Called when the step that followed `before` has removed its records.
+    /// Records a compaction step once its records are removed. `before` is the sample taken before the step.
     pub(super) fn record_step(&mut self, before: Sample, revision: i64, used_bytes: u64) {
         self.requested = revision;
         let freed_little = before.used_bytes < used_bytes + self.quota / LITTLE_DIVISOR;
@@ -131,7 +131,7 @@ mod tests {
         schedule: Schedule,
         now: Instant,
         sample: Sample,
-        /// The bytes that a compaction frees, by the revision that has replaced or deleted them.
+        /// Pairs of a revision and the bytes that it made obsolete, which a compaction frees.
         garbage: Vec<(i64, u64)>,
     }
 

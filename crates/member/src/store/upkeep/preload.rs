@@ -10,9 +10,9 @@ use super::on_thread;
 use crate::state::background::Threads;
 use crate::store::database::Store;
 
-/// A smaller store has already been read in full at startup.
+/// Minimum store size for a preload. A smaller store has already been read in full at startup.
 const STORE_BYTES_MIN: u64 = 8 << 20;
-/// Records of this mean size are read about as fast one by one.
+/// From this mean record size on, reading records individually is about as fast as a sequential read.
 const LARGE_RECORD_BYTES: u64 = 16 << 10;
 
 pub(crate) async fn run(store: &Arc<Store>, threads: &Threads) {
@@ -31,8 +31,8 @@ fn preload(store: &Store) {
     tracing::info!(bytes, took = ?began.elapsed(), "read the store's file into the page cache");
 }
 
-/// If records are large, preloading only part of the file would compete with range reads for the disk, and evict pages
-/// that are in use.
+/// Returns whether preloading helps. If records are large, preloading only part of the file would compete with range
+/// reads for the disk, and evict pages that are in use.
 const fn is_useful(store_bytes: u64, records: u64, cache_bytes: u64) -> bool {
     store_bytes <= cache_bytes || store_bytes / LARGE_RECORD_BYTES < records
 }

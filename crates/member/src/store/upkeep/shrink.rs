@@ -17,7 +17,7 @@ use crate::store::database::Store;
 use crate::store::flush::defragment::Error;
 
 const GATE: Gate = Gate::AutoDefrag;
-/// Less unused space is not worth a copy.
+/// Minimum unused space that justifies a defragmentation.
 const UNUSED_BYTES_MIN: u64 = 4 << 20;
 /// The space must stay unused for this long. The growth rate of the store is measured during this time.
 const OBSERVATION_TIME: Duration = Duration::from_secs(10);
@@ -25,13 +25,13 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(10);
 const REFILL_HORIZON: Duration = Duration::from_secs(600);
 /// A slot lasts this long, plus one second for each [`COPY_BYTES_PER_SECOND`] of the store.
 const SLOT_TIME: Duration = Duration::from_secs(2);
-/// The speed of a copy that pauses for requests.
+/// Assumed throughput of a throttled defragmentation.
 const COPY_BYTES_PER_SECOND: u64 = 10 << 20;
 /// Initial backoff after a copy that failed or freed nothing. It quadruples with each further such copy.
 const BACKOFF_MIN: Duration = Duration::from_secs(60);
 const BACKOFF_MAX: Duration = Duration::from_hours(24);
 
-/// The sizes at one round.
+/// The store's sizes at one periodic check.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     file_bytes: u64,
@@ -78,7 +78,7 @@ impl Schedule {
     }
 }
 
-/// `rank` counts the members with an earlier slot.
+/// Runs automatic defragmentation. `rank` returns the number of members with an earlier time slot.
 pub(crate) async fn run(
     rounds: JobTicker,
     config: &Config,
@@ -93,7 +93,8 @@ pub(crate) async fn run(
     let mut has_warned = false;
     while config.has(GATE) {
         tokio::time::sleep_until(rounds.next_tick()).await;
-        // A copy would also get the records that a compaction is about to remove.
+        // Wait for a compaction to finish, because the copy would otherwise include records that are about to be
+        // removed.
         let before = sample(store, reader, rank());
         let is_due = !store.flush.is_removing() && schedule.is_due(clock::now(), before);
         if !is_due || store.flush.defragment_lock().try_lock().is_err() {
