@@ -50,7 +50,7 @@ pub struct Options {
 /// The result of one entry.
 pub struct ApplyResult {
     pub response: Result<ApplyResponse, Error>,
-    /// A rare side effect that matters to the member as well as the caller.
+    /// An infrequent side effect that the member must log, count or react to.
     pub notice: Option<Box<Notice>>,
 }
 
@@ -68,7 +68,7 @@ pub enum Notice {
         before: Option<String>,
         now: String,
     },
-    /// A lease was revoked by an entry of `user`, and these keys were deleted.
+    /// `user` revoked the lease `id`, which deleted `keys`.
     LeaseRevoked {
         id: i64,
         user: String,
@@ -259,7 +259,7 @@ impl Applier {
         request: &pb::LeaseCheckpointRequest,
         now: Duration,
     ) -> ApplyResponse {
-        // In etcd, too, an option of each member decides whether the time is stored.
+        // As in etcd, a per-member option affects whether the remaining TTL is persisted.
         let persist =
             self.options.persists_checkpoints || self.state.cluster.read().version_at_least(3, 6);
         let mut lessor = self.state.lessor.lock();

@@ -45,7 +45,7 @@ pub fn with_decoded<T: Send>(
             let caller = etched_auth_store::Caller::default();
             then(Some(raft_request::DecodedEntry { id: 0, caller, request: None, unknown: None }))
         }
-        // Only unusual requests, such as deeply nested transactions, have this form.
+        // Only unusual requests, such as deeply nested transactions, need the fallback decoder.
         Err(_) => on_large_stack(entry.index, || {
             let decoded = raft_request::decode_as_etcd(&entry.data);
             let decoded = decoded.map_err(|error| bad_entry(entry, error.to_string()))?;
@@ -67,7 +67,7 @@ pub fn plaintext_password(request: &mut Request) -> Option<&mut String> {
 
 /// Whether the entry has a [`plaintext_password`].
 pub fn has_plaintext_password(entry: &Entry) -> bool {
-    // etcd writes fields in the order of their numbers. So only requests about users and members begin with the header.
+    // Fast path: etcd encodes fields in numeric order, so only auth and cluster requests start with the header field.
     const HEADER_TAG: [u8; 2] = [0xa2, 0x06];
     entry.data.starts_with(&HEADER_TAG)
         && raft_request::decode(entry.data.clone())

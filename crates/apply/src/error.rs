@@ -1,5 +1,5 @@
-//! The table of etcd's errors, with the gRPC code and the text for each. The errors of gRPC itself, such as those
-//! for wrong headers, are in `grpc` of `etched_api`.
+//! etcd's request errors, each with its gRPC code and message. Protocol-level gRPC errors, such as those for invalid
+//! headers, are defined in `etched_api`.
 
 use etched_cluster::conf_change::MembershipError;
 
@@ -23,14 +23,14 @@ pub enum Code {
 
 macro_rules! errors {
     ($($(#[$doc:meta])* $variant:ident => $code:ident, $text:literal;)*) => {
-        /// All errors of requests.
+        /// An error that a request can return.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Error {
             $($(#[$doc])* $variant),*
         }
 
         impl Error {
-            /// The gRPC code and the exact text of etcd.
+            /// Returns the gRPC code and etcd's exact error message.
             pub fn status(self) -> (Code, &'static str) {
                 match self {
                     $(Self::$variant => (Code::$code, $text)),*
@@ -43,15 +43,15 @@ macro_rules! errors {
 errors! {
     /// A key is empty.
     EmptyKey => InvalidArgument, "etcdserver: key is not provided";
-    /// `ignore_value` or `ignore_lease` for a key that does not exist.
+    /// `ignore_value` or `ignore_lease` is set for a key that does not exist.
     KeyNotFound => InvalidArgument, "etcdserver: key not found";
-    /// `ignore_value` with a value.
+    /// `ignore_value` is set together with a value.
     ValueProvided => InvalidArgument, "etcdserver: value is provided";
-    /// `ignore_lease` with a lease.
+    /// `ignore_lease` is set together with a lease.
     LeaseProvided => InvalidArgument, "etcdserver: lease is provided";
-    /// Above `--max-txn-ops`.
+    /// The transaction has more operations than `--max-txn-ops` allows.
     TooManyOps => InvalidArgument, "etcdserver: too many operations in txn request";
-    /// Two writes of one key in one branch.
+    /// A transaction branch writes the same key twice.
     DuplicateKey => InvalidArgument, "etcdserver: duplicate key given in txn request";
     /// The client's API version in the metadata is not text.
     InvalidClientApiVersion => InvalidArgument, "etcdserver: invalid client api version";
@@ -61,15 +61,15 @@ errors! {
     Compacted => OutOfRange, "etcdserver: mvcc: required revision has been compacted";
     /// The revision is above the current one.
     FutureRevision => OutOfRange, "etcdserver: mvcc: required revision is a future revision";
-    /// The quota is used up.
+    /// The storage quota is exhausted.
     NoSpace => ResourceExhausted, "etcdserver: mvcc: database space exceeded";
     /// The lease does not exist.
     LeaseNotFound => NotFound, "etcdserver: requested lease not found";
-    /// The id is taken.
+    /// A lease with this id already exists.
     LeaseExists => FailedPrecondition, "etcdserver: lease already exists";
     /// The TTL is above 9,000,000,000 seconds.
     LeaseTtlTooLarge => OutOfRange, "etcdserver: too large lease TTL";
-    /// Above `--max-request-bytes`.
+    /// The request exceeds `--max-request-bytes`.
     RequestTooLarge => InvalidArgument, "etcdserver: request is too large";
     /// The cluster has no leader.
     NoLeader => Unavailable, "etcdserver: no leader";
@@ -87,7 +87,7 @@ errors! {
     TimeoutLeaderFail => Unavailable, "etcdserver: request timed out, possibly due to previous leader failure";
     /// The request timed out, and this member has no connection to a quorum or to the leader.
     TimeoutConnectionLost => Unavailable, "etcdserver: request timed out, possibly due to connection lost";
-    /// The other member did not become the leader in time. etcd has no code for this.
+    /// The transferee did not become leader in time. etcd assigns no gRPC code to this error.
     TimeoutLeaderTransfer => Unknown, "etcdserver: request timed out, leader transfer took too long";
     /// The cluster had no leader during the whole wait.
     DeadlineExceeded => DeadlineExceeded, "context deadline exceeded";
@@ -95,15 +95,15 @@ errors! {
     NotSupportedForLearner => FailedPrecondition, "etcdserver: rpc not supported for learner";
     /// The alarm CORRUPT is active.
     Corrupt => DataLoss, "etcdserver: corrupt cluster";
-    /// This member cannot become the leader.
+    /// The target of a leadership transfer cannot become leader.
     BadLeaderTransferee => FailedPrecondition, "etcdserver: bad leader transferee";
     /// A URL of a member is invalid.
     MemberBadUrls => InvalidArgument, "etcdserver: given member URLs are invalid";
     /// The member does not exist, or was removed.
     MemberNotFound => NotFound, "etcdserver: member not found";
-    /// The id is taken.
+    /// A member with this id already exists.
     MemberExists => FailedPrecondition, "etcdserver: member ID already exist";
-    /// Another member has one of the URLs.
+    /// Another member already uses one of the peer URLs.
     PeerUrlExists => FailedPrecondition, "etcdserver: Peer URLs already exists";
     /// The change would leave too few started members. etcd defines a different code, but returns this one.
     NotEnoughStarted => Unknown, "etcdserver: re-configuration failed due to not enough started members";
@@ -111,13 +111,13 @@ errors! {
     MemberNotLearner => FailedPrecondition, "etcdserver: can only promote a learner member";
     /// The learner is too far behind the leader's raft log.
     LearnerNotReady => FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader";
-    /// Above `--max-learners`.
+    /// The change would exceed `--max-learners`.
     TooManyLearners => FailedPrecondition, "etcdserver: too many learner members in cluster";
     /// Too few members have been connected long enough.
     Unhealthy => Unavailable, "etcdserver: unhealthy cluster";
     /// The target of a downgrade is not a version.
     WrongDowngradeVersionFormat => InvalidArgument, "etcdserver: wrong downgrade target version format";
-    /// The target of a downgrade is not the version before the cluster's.
+    /// The downgrade target is not one minor version below the cluster version.
     InvalidDowngradeTarget => InvalidArgument, "etcdserver: invalid downgrade target version";
     /// The cluster has no version yet.
     ClusterVersionUnavailable => FailedPrecondition, "etcdserver: cluster version not found during downgrade";
@@ -137,23 +137,23 @@ errors! {
     RootUserNotExist => FailedPrecondition, "etcdserver: root user does not exist";
     /// Authentication cannot be enabled if the user root does not have the role root.
     RootRoleNotExist => FailedPrecondition, "etcdserver: root user does not have root role";
-    /// The name is taken.
+    /// A user with this name already exists.
     UserAlreadyExists => FailedPrecondition, "etcdserver: user name already exists";
-    /// A user without a name, or a request without a user.
+    /// The user name is empty, or the request has no user.
     UserEmpty => InvalidArgument, "etcdserver: user name is empty";
     /// The user does not exist.
     UserNotFound => FailedPrecondition, "etcdserver: user name not found";
-    /// The name is taken.
+    /// A role with this name already exists.
     RoleAlreadyExists => FailedPrecondition, "etcdserver: role name already exists";
     /// The role does not exist.
     RoleNotFound => FailedPrecondition, "etcdserver: role name not found";
-    /// A role without a name.
+    /// The role name is empty.
     RoleEmpty => InvalidArgument, "etcdserver: role name is empty";
     /// Wrong user or password.
     AuthFailed => InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
     /// The user has no password, or the hash of a new password is not base64.
     NoPasswordUser => Unknown, "auth: authentication failed, password was given for no password user";
-    /// A grant without a permission.
+    /// The grant request contains no permission.
     PermissionNotGiven => InvalidArgument, "etcdserver: permission not given";
     /// The user does not have the permission.
     PermissionDenied => PermissionDenied, "etcdserver: permission denied";
@@ -193,7 +193,8 @@ impl Error {
         }
     }
 
-    /// Converts an error of the store. None if the store itself failed.
+    /// Converts an MVCC error to a request error. Returns `None` for a storage failure, which is not the request's
+    /// fault.
     pub fn from_mvcc(error: &etched_mvcc::Error) -> Option<Self> {
         use etched_mvcc::Error as E;
         Some(match error {

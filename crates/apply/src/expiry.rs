@@ -1,9 +1,9 @@
-//! Keeps the leader from revoking a new lease in place of an expired one with the same id.
+//! Prevents the leader from revoking a new lease that reuses the id of an expired one.
 //!
-//! A client may choose the id of its lease. If its lease has expired, it may revoke it and ask for the same id again.
-//! Until the leader has applied both requests, it still sees the expired lease. A revocation that it proposed then
-//! would come after the grant, and delete the keys of the new lease. In the same way, a checkpoint would give the new
-//! lease the remaining time of the old one. etcd has no such check.
+//! A client may choose its lease id. When its lease expires, it may revoke the lease and request the same id again.
+//! Until the leader has applied both requests, it still sees the expired lease. A revocation proposed in that interval
+//! would be ordered after the grant, and delete the new lease's keys. Similarly, a checkpoint would give the new lease
+//! the old lease's remaining TTL. etcd has no such check.
 
 use std::collections::BTreeSet;
 

@@ -20,7 +20,7 @@ use prost::{DecodeError, Message};
 
 /// Field number of the header.
 const HEADER: u32 = 100;
-/// Field number of the old id. No release since 3.0 writes it, but etcd still reads it.
+/// Field number of the legacy request id. No release since 3.0 writes it, but etcd still reads it.
 const LEGACY_ID: u32 = 1;
 /// Field number of a v2 request. If the entry is itself a v2 request, this field holds its method.
 pub const V2_REQUEST: u32 = 2;
@@ -28,7 +28,7 @@ pub const V2_REQUEST: u32 = 2;
 const V2_METHOD: &[u8] = b"PUT";
 /// Requests that do not change the replicated state, and are not applied: Range, DowngradeVersionTest.
 pub const NO_OP_REQUESTS: [u32; 2] = [3, 9900];
-/// If an entry has several requests, etcd applies the first of this list.
+/// Field numbers in order of precedence. If an entry contains several requests, etcd applies the one listed first.
 pub const ETCD_PRECEDENCE: [u32; 30] = [
     1300, 1301, 1302, 9900, 3, 4, 5, 6, 7, 8, 9, 11, 10, 1012, 1000, 1011, 1013, 1100, 1101, 1103,
     1104, 1102, 1105, 1200, 1203, 1202, 1204, 1201, 1106, 1107,
@@ -63,7 +63,7 @@ macro_rules! requests {
         }
 
         impl AuthRequest {
-            /// The name in the metrics.
+            /// Returns the request's name as used in metrics.
             pub fn name(&self) -> &'static str {
                 match self {
                     $(Self::$auth(_) => stringify!($auth)),*
@@ -129,7 +129,7 @@ requests! {
     LeaseRevoke(pb::LeaseRevokeRequest) = 9,
     /// A change of an alarm, or the list of alarms.
     Alarm(pb::AlarmRequest) = 10,
-    /// Remaining times of leases.
+    /// A checkpoint of the remaining TTLs of leases.
     LeaseCheckpoint(pb::LeaseCheckpointRequest) = 11,
     /// The cluster's version.
     ClusterVersionSet(membershippb::ClusterVersionSetRequest) = 1300,
@@ -225,7 +225,7 @@ pub fn encode_with_caller(id: u64, caller: &Caller, kind: RequestKind, body: &[u
     out.freeze()
 }
 
-/// Length of an encoded header. Empty fields take no bytes.
+/// Returns the encoded length of the request header. Empty fields are omitted.
 fn header_len(id: u64, caller: &Caller) -> usize {
     let name = caller.username.len();
     let name_len = match name {
@@ -256,15 +256,15 @@ pub(crate) fn is_lease_grant(mut data: &[u8]) -> bool {
     decode_key(&mut data).is_ok_and(|(tag, _)| tag == RequestKind::LeaseGrant as u32)
 }
 
-/// [`encode`] for a message that is not encoded yet.
+/// Like [`encode`], but encodes `message` first.
 pub fn encode_message(id: u64, kind: RequestKind, message: &impl Message) -> Bytes {
     encode(id, kind, &message.encode_to_vec())
 }
 
-/// Decodes an entry in the usual form: one request, and each field with its own wire type.
+/// Decodes a typical entry, which contains a single request and uses the expected wire type for each field.
 ///
 /// # Errors
-/// The entry has another form. [`decode_as_etcd`] may decode it.
+/// If the entry has any other form. [`decode_as_etcd`] may still be able to decode it.
 pub fn decode(mut data: Bytes) -> Result<DecodedEntry, DecodeError> {
     let mut old_id = 0;
     let mut request = None;

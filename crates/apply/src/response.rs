@@ -25,7 +25,7 @@ pub enum ApplyResponse {
     Auth(Box<AuthResponse>),
     /// The members after a membership change.
     Members(Vec<Member>),
-    /// Done, without further data.
+    /// The request succeeded and has no response data.
     Done,
 }
 
@@ -39,14 +39,15 @@ pub struct Outcome {
 /// The response to a request about users and roles.
 #[derive(Debug, PartialEq, Eq)]
 pub enum AuthResponse {
-    /// Whether authentication is on, and the revision.
+    /// Whether authentication is enabled, and the auth store's revision.
     Status { enabled: bool, revision: u64 },
-    /// A login. `assigned` is the simple token. A signed token is made later and contains `revision`.
+    /// The result of a login. `assigned` is the simple token. If JWT is configured, a token containing `revision` is
+    /// signed later.
     Token { assigned: String, revision: u64 },
     /// Names of users or roles.
     Names(Vec<String>),
     /// Permissions of a role.
     Permissions(Vec<Permission>),
-    /// Done, without further data.
+    /// The request succeeded and has no response data.
     Done,
 }

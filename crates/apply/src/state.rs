@@ -49,10 +49,10 @@ impl LeaseKeys for ReplicatedState {
     }
 }
 
-/// Checks all keys of a lease. It locks the lessor only for a part of the keys at a time.
+/// Calls `check` for every key of a lease. The lessor's lock is released between batches of keys.
 ///
 /// # Errors
-/// The first error of `check`.
+/// The first error that `check` returns.
 pub fn each_key(
     lessor: &Mutex<Lessor>,
     lease: i64,

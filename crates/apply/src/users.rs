@@ -1,4 +1,4 @@
-//! The users and roles of a member, for all threads. Only the applier changes them.
+//! Thread-safe access to a member's users and roles. Only the applier modifies them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -19,7 +19,7 @@ pub struct Users {
 }
 
 impl Users {
-    /// Takes the auth store that was loaded at the start.
+    /// Wraps the auth store that was loaded at startup.
     pub fn new(store: Store) -> Self {
         Self {
             enabled: AtomicBool::new(store.is_enabled()),
@@ -51,10 +51,10 @@ impl Users {
         self.store.read().grant_leaves_conflicting_permission(request)
     }
 
-    /// Checks that `caller` has the permission for `action`.
+    /// Checks that `caller` has permission for `action`.
     ///
     /// # Errors
-    /// The reason why it does not.
+    /// The reason why the action is denied.
     pub fn authorize(
         &self,
         caller: &Caller,
@@ -106,7 +106,7 @@ impl Users {
             AuthRequest::Authenticate(request) => {
                 let store = self.store.read();
                 store.authenticate(&request.name)?;
-                // As in etcd, where the index is a part of the token.
+                // As in etcd, the token ends with the index of the previously applied entry.
                 let assigned = format!("{}.{}", request.simple_token, index - 1);
                 Ok((AuthResponse::Token { assigned, revision: store.revision() }, Vec::new()))
             }
@@ -135,7 +135,7 @@ pub fn permission_for(request: &Request) -> Option<Action<'_>> {
             AuthRequest::AuthRoleGet(request) => Action::RoleGet(&request.role),
             _ => Action::Admin,
         },
-        // Their callers were authorized before the proposal.
+        // These requests are authorized before they are proposed.
         Request::Compaction(_)
         | Request::LeaseGrant(_)
         | Request::Alarm(_)

@@ -44,7 +44,7 @@ pub struct V2Request {
 }
 
 impl V2Request {
-    /// The request in an entry. None if the entry has another form.
+    /// Decodes the v2 request in an entry. Returns `None` if the entry does not contain one.
     pub fn from_entry(entry: &Entry) -> Option<Self> {
         if entry.kind != EntryKind::Normal || entry.data.first() != Some(&FIRST_BYTE) {
             return None;
@@ -93,10 +93,11 @@ impl V2Request {
     }
 }
 
-/// Decodes an entry of this form. The request is unknown unless it is about a member or the version.
+/// Decodes a v2 entry and converts it to a v3 request. The request is reported as unknown unless it sets a member's
+/// attributes or the cluster version.
 ///
 /// # Errors
-/// The entry is not protobuf.
+/// If the entry is not valid protobuf.
 pub fn decode(data: Bytes) -> Result<DecodedEntry, prost::DecodeError> {
     let V2Request { id, path, value, .. } = V2Request::decode(data)?;
     let request = convert_to_v3(&path, &value);

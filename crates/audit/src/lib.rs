@@ -52,7 +52,8 @@ pub struct Deletion {
     pub is_replayed: bool,
 }
 
-/// Whether a member has proposed a request. A request id begins with the low 16 bits of the proposer's member id.
+/// Whether member `member_id` proposed the request with id `request`. The top 16 bits of a request id are the low 16
+/// bits of the proposer's member id.
 pub const fn is_proposer(member_id: u64, request: u64) -> bool {
     request >> 48 == member_id & 0xffff
 }
@@ -89,10 +90,10 @@ struct Shared {
 }
 
 impl Audit {
-    /// Starts the thread that writes to `output`. Changes of keys with an `excluded` prefix are left out.
+    /// Starts the thread that writes to `output`. Changes to keys with an `excluded` prefix are not logged.
     ///
     /// # Errors
-    /// The system starts no thread.
+    /// If the thread cannot be spawned.
     pub fn start(
         member: &str,
         excluded: Vec<Vec<u8>>,
@@ -104,14 +105,14 @@ impl Audit {
         Ok(Self(Arc::new(Shared { member, excluded, queue, revocations })))
     }
 
-    /// Called when the request of a call has arrived. `method` is its service and name, as in the schema.
+    /// Called when a call's request has been received. `method` has the form `service/method`, as in the schema.
     pub fn on_call_start(&self, origin: &Origin, method: &str, request: &Bytes) {
         if let Some(lease) = subject::revoked_lease(method, request) {
             self.0.revocations.add_call(lease, origin);
         }
     }
 
-    /// Logs a call that has ended, unless it was a read that succeeded. `request` is None if it has not arrived.
+    /// Logs a finished call, unless it was a successful read. `request` is `None` if no request was received.
     pub fn on_call_end(
         &self,
         origin: &Origin,
@@ -161,7 +162,8 @@ impl Audit {
         self.0.revocations.add_expiry(request);
     }
 
-    /// Called on the member `member_id` when it has applied a request, and its store is at `revision`.
+    /// Called after the local member, `member_id`, has applied the request with id `request`. `revision` is the
+    /// resulting store revision.
     pub fn on_applied(&self, member_id: u64, request: u64, notice: &Notice, revision: i64) {
         match notice {
             Notice::LeaseRevoked { id, user, keys } if is_proposer(member_id, request) => {
@@ -217,7 +219,7 @@ impl Audit {
         self.0.queue.flush();
     }
 
-    /// The numbers for the metrics.
+    /// Returns the numbers of written and dropped lines, for metrics.
     pub fn counts(&self) -> Counts {
         self.0.queue.counts()
     }

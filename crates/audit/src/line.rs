@@ -44,7 +44,7 @@ impl KeyAccess {
         Self { operation, key, range_end, deleted: None }
     }
 
-    /// Another operation on the same keys.
+    /// Returns the same key range with a different operation.
     pub(crate) fn with_operation(&self, operation: Operation) -> Self {
         Self::range(operation, self.key.clone(), self.range_end.clone())
     }
@@ -135,7 +135,7 @@ impl Line {
         }
     }
 
-    /// `revision` is 0 for a call that has none.
+    /// Marks the call as successful. A `revision` of 0 is omitted.
     pub(crate) fn done(&mut self, revision: i64) {
         if revision > 0 {
             self.field("revision", &FieldValue::Number(revision));
@@ -172,7 +172,8 @@ impl Line {
             return self.0.push_str(text);
         }
         for char in text.chars() {
-            // Some readers end a line at U+2028 and U+2029. The others change the order in which a terminal shows text.
+            // Some tools treat U+2028 and U+2029 as line breaks. The other code points are bidirectional controls,
+            // which reorder text in a terminal.
             let is_special =
                 matches!(char, '\\' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
             if is_special || char.is_control() {

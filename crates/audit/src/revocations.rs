@@ -55,7 +55,7 @@ impl Revocations {
     pub(crate) fn cause(&self, request: u64, user: &str, lease: i64) -> Cause {
         let mut expiries = self.expiries.lock();
         if expiries.remove(&request) {
-            // Expiries are applied in the order of their ids. Earlier ones were lost, or found no lease.
+            // Expiries are applied in id order, so any earlier ones were lost or found no lease to revoke.
             *expiries = expiries.split_off(&request);
             return Cause::Expiry;
         }

@@ -17,9 +17,9 @@ use pb::response_op::Response;
 pub(crate) struct Subject {
     pub(crate) keys: Vec<KeyAccess>,
     pub(crate) fields: Vec<(&'static str, FieldValue)>,
-    /// The name of a user who logs in.
+    /// For an Authenticate call, the name of the user who is logging in.
     pub(crate) login: Option<String>,
-    /// Whether the request only reads, although its method can change something.
+    /// Whether the request is read-only even though its method can write, such as a Txn without writes.
     pub(crate) is_read: bool,
 }
 
@@ -61,17 +61,17 @@ pub(crate) fn revoked_lease(method: &str, request: &Bytes) -> Option<i64> {
     Some(call?.request::<pb::LeaseRevokeRequest>()?.id)
 }
 
-/// The id of a lease, as etcdctl writes it.
+/// Formats a lease id as etcdctl does.
 pub(crate) fn lease_id_field(id: i64) -> FieldValue {
     FieldValue::Text(format!("{id:016x}"))
 }
 
-/// The id of a member, as etcdctl writes it.
+/// Formats a member id as etcdctl does.
 pub(crate) fn member_id_field(id: u64) -> FieldValue {
     FieldValue::Text(format!("{id:x}"))
 }
 
-/// Each response begins with its header.
+/// Decodes only the header, which is the first field of every response.
 #[derive(Message)]
 struct AnyResponse {
     #[prost(message, optional, tag = "1")]
@@ -107,7 +107,7 @@ impl Call<'_> {
 }
 
 impl Subject {
-    /// None if the request is malformed, or names nothing.
+    /// Extracts the subject of a call. Returns `None` if the request is malformed or has no subject.
     pub(crate) fn from_call(
         method: &str,
         request: &Bytes,

@@ -125,7 +125,7 @@ fn an_output_that_hangs_or_fails_stops_nobody_and_each_lost_line_is_counted() {
 fn a_text_in_any_field_of_any_request_gives_a_line_and_a_password_stays_out() {
     let log = start(None);
     let methods: Vec<_> = Schema::get().methods().collect();
-    // The second field has the password of a user, and the value of a put or a proclamation.
+    // The request's second field is the password in auth requests, and the value in Put and Proclaim.
     let request = Bytes::from_static(b"\x0a\x02\x0a\x00\x12\x06secret");
     let secrets = ["Put", "Authenticate", "UserAdd", "UserChangePassword", "Proclaim"];
     for method in &methods {

@@ -44,7 +44,7 @@ pub enum Action<'a> {
     UserGet(&'a str),
     /// Read the permissions of a role.
     RoleGet(&'a str),
-    /// An action that every user may do.
+    /// An action that any authenticated user may perform.
     Authenticated,
     /// An action that only root may do.
     Admin,
@@ -100,7 +100,8 @@ impl<L: LeaseKeys> Authorizer<'_, L> {
         self.user.is_some_and(|user| user.has_role(role))
     }
 
-    /// Accepts an old revision, because whether the caller is root does not depend on permissions of keys.
+    /// Requires the root role. A stale auth revision is accepted, because this check does not depend on key
+    /// permissions.
     fn admin(&self) -> Result<(), Error> {
         if self.caller.username.is_empty() {
             return Err(Error::UserEmpty);

@@ -1,4 +1,4 @@
-//! The errors of requests, and of changes of users and roles.
+//! Errors from authorizing requests and from managing users and roles.
 
 /// An auth error. The messages that clients see are in the error table of `etched_apply`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
@@ -9,31 +9,31 @@ pub enum Error {
     /// Authentication cannot be enabled if the user root does not have the role root.
     #[error("root user does not have root role")]
     RootRoleNotExist,
-    /// The name is taken.
+    /// A user with this name already exists.
     #[error("user already exists")]
     UserAlreadyExists,
-    /// A user without a name, or a request without a user.
+    /// The user name is empty, or the request has no user.
     #[error("user name is empty")]
     UserEmpty,
     /// The user does not exist.
     #[error("user not found")]
     UserNotFound,
-    /// The name is taken.
+    /// A role with this name already exists.
     #[error("role already exists")]
     RoleAlreadyExists,
     /// The role does not exist.
     #[error("role not found")]
     RoleNotFound,
-    /// A role without a name.
+    /// The role name is empty.
     #[error("role name is empty")]
     RoleEmpty,
-    /// A grant without a permission.
+    /// The grant request contains no permission.
     #[error("permission not given")]
     PermissionNotGiven,
     /// Wrong user or password.
     #[error("authentication failed, invalid user ID or password")]
     Failed,
-    /// A password for a user without one, or with a hash that is not base64.
+    /// A password was given for a user that has none, or the password hash is not valid base64.
     #[error("authentication failed, password was given for no password user")]
     NoPasswordUser,
     /// The user does not have the permission.

@@ -18,12 +18,12 @@
 
 use etched_proto::authpb::Permission;
 
-/// Insertion sort, which is stable, sorts up to this number of elements.
+/// Slices up to this length are sorted with insertion sort, which is stable.
 const INSERTION_MAX: usize = 12;
-/// From this number of elements, the pivot is a median of medians, and a part that seems to be sorted gets a few
-/// insertions.
+/// Minimum length at which the pivot is a median of medians, and at which a nearly sorted slice gets a partial
+/// insertion sort.
 const LONG: usize = 50;
-/// Largest number of these insertions.
+/// Maximum number of insertions in a partial insertion sort.
 const REPAIRS_MAX: usize = 5;
 /// Number of swaps that the median of medians makes on descending input.
 const ALL_FALL: u32 = 12;
@@ -45,9 +45,9 @@ struct Part {
     from: usize,
     to: usize,
     bad_pivots_left: u32,
-    /// Whether the split that created it made two parts of similar size.
+    /// Whether the partition that created this part was balanced.
     was_even: bool,
-    /// Whether that split moved no element.
+    /// Whether the partition that created this part moved no element.
     was_in_order: bool,
 }
 
@@ -104,7 +104,7 @@ impl Sorting<'_> {
         self.open_both(part, middle);
     }
 
-    /// Adds both sides of a split as new parts. Only the larger one keeps the flags of the split.
+    /// Queues both sides of a partition for sorting. Only the larger side inherits the partition's flags.
     fn open_both(&mut self, part: Part, middle: usize) {
         let Part { from, to, .. } = part;
         let below = middle - from;

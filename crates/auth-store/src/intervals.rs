@@ -48,7 +48,7 @@ impl Default for IntervalTree {
     }
 }
 
-/// Whether `end` is after `other`. None: there is no end.
+/// Whether `end` is greater than `other`, where `None` means unbounded.
 fn is_later(end: Option<&Bytes>, other: Option<&Bytes>) -> bool {
     other.is_some_and(|other| end.is_none_or(|end| end > other))
 }

@@ -44,7 +44,7 @@ pub use token::{
 /// The user and the role that may do everything.
 pub const ROOT: &str = "root";
 
-/// The user of a request, as in the header of its entry. The default is no user.
+/// The user who made a request, as recorded in the header of its raft entry. The default is anonymous.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Caller {
     /// Name of the user.

@@ -29,7 +29,7 @@ pub(crate) struct StoredUser {
     /// The bcrypt hash as text; empty for a user without a password.
     #[prost(bytes = "bytes", tag = "2")]
     pub(crate) password: Bytes,
-    /// Sorted.
+    /// The user's role names, in sorted order.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub(crate) roles: Vec<Bytes>,
     /// None in rows of old releases, whose users all have a password.

@@ -17,7 +17,7 @@ pub const TOKEN_PREFIX_LEN: usize = 16;
 /// must log in again.
 pub const TOKENS_MAX: usize = 1 << 20;
 
-/// Time between two searches for expired tokens.
+/// Minimum interval between sweeps for expired tokens.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";

@@ -117,8 +117,8 @@ impl Store {
     }
 }
 
-/// The hash to store. Only releases before 3.5 wrote entries with passwords in clear text. The caller must have
-/// hashed those.
+/// Returns the password hash to store. Only etcd releases before 3.5 wrote entries with plaintext passwords, and the
+/// caller must already have hashed those.
 fn password_hash(password: &str, hashed: &str) -> Result<Bytes, Error> {
     if !password.is_empty() && hashed.is_empty() {
         return Err(Error::NoPasswordUser);

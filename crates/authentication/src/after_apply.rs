@@ -10,7 +10,7 @@ use etched_auth_store::{Caller, ROOT, SimpleTokens};
 
 use super::{Auth, TokenProvider};
 
-/// The simple tokens of a member that restarts on a snapshot, and the users for which they were valid.
+/// Simple tokens carried across a member's restart from a snapshot, with the users and roles from before the restart.
 pub struct KeptTokens {
     tokens: SimpleTokens,
     users: Arc<Users>,
@@ -51,11 +51,11 @@ impl Auth {
         KeptTokens { tokens, users: Arc::clone(&self.users) }
     }
 
-    /// Adopts the tokens of the users who can still log in with the same password hash. This run's clock has started
-    /// `later` than that of `kept`. No entry may be applied during this call.
+    /// Restores the tokens of users whose password hash is unchanged. `later` is how much later the current clock
+    /// started than the clock that `kept` used. No entry may be applied during this call.
     pub fn restore_tokens(&self, kept: KeptTokens, later: Duration) {
         let KeptTokens { mut tokens, users: before } = kept;
-        // No user has a hash while authentication is disabled.
+        // While authentication is disabled this returns `None` for every user, so no token is kept.
         let hash = |users: &Users, name: &str| users.password(name).ok().and_then(|it| it.hash);
         tokens.retain_users(|name| {
             let current = hash(&self.users, name);
@@ -71,8 +71,8 @@ impl Auth {
         }
     }
 
-    /// The caller for this member's own requests, such as the revocation of an expired lease: root, or an empty name
-    /// while authentication is disabled.
+    /// Returns the caller for requests that the member makes itself, such as revoking an expired lease. This is root,
+    /// or anonymous while authentication is disabled.
     pub fn internal_caller(&self) -> Caller {
         if !self.is_enabled() {
             return Caller::default();

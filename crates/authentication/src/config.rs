@@ -8,7 +8,7 @@ use std::time::Duration;
 pub enum TokenKind {
     /// No tokens are issued, so password login is unavailable.
     Off,
-    /// Random letters. The members store them in memory.
+    /// Random tokens that each member stores in memory.
     #[default]
     Simple,
     /// Signed tokens.
@@ -18,7 +18,7 @@ pub enum TokenKind {
 /// The settings for signed tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JwtOptions {
-    /// Name of the method in the header of a token, such as `RS256`.
+    /// The signing algorithm, as named in a token's header, such as `RS256`.
     pub sign_method: String,
     /// Path of the public key, in PEM.
     pub public_key: Option<PathBuf>,

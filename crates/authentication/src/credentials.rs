@@ -3,7 +3,7 @@
 use aws_lc_rs::digest::{SHA256, digest};
 use http::header::HeaderValue;
 
-/// Bytes of a token's hash that the log shows.
+/// Number of bytes of a token's hash to show in the server log.
 const FINGERPRINT_BYTES: usize = 6;
 
 /// The credentials of a call. They are checked when they are needed, and again for each message of a stream, because a
@@ -56,7 +56,7 @@ impl From<NoCredentials> for Credentials {
 }
 
 impl Credentials {
-    /// Whether there are none.
+    /// Whether the call has neither a token nor a certificate name.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
@@ -68,7 +68,7 @@ impl Credentials {
         fields.common_name.as_deref().filter(|_| fields.token.is_none() && !fields.through_gateway)
     }
 
-    /// The token, for a request to another member.
+    /// Returns the token, so that it can be forwarded to another member.
     pub fn token(&self) -> Option<HeaderValue> {
         self.0.as_ref()?.token.clone()
     }

@@ -1,10 +1,10 @@
-//! Signed tokens: JSON Web Tokens in the form of etcd's.
+//! JSON Web Tokens in etcd's format.
 //!
-//! The crate jsonwebtoken has no ES512, which etcd offers.
+//! The `jsonwebtoken` crate is not used because it lacks ES512, which etcd supports.
 //!
-//! A token contains its user, the revision of the auth store at the login, and the time when it expires. Members check
-//! it with the public key, so they do not need to store it. The key files are read again when they have changed. If the
-//! new files are invalid, the old keys stay valid.
+//! A token contains the user name, the auth store's revision at login, and an expiry time. Members verify tokens with
+//! the public key, so they need not store them. The key files are reloaded when they change. If the new files are
+//! invalid, the old keys remain in use.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::JwtOptions;
 use super::key::{Key, KeyError, Method};
 
-/// Time between two checks whether the key files have changed.
+/// Minimum interval between checks for changed key files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Signs and checks tokens.
@@ -81,7 +81,7 @@ impl Jwt {
         Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
 
-    /// The user of a token. None if the token is not valid.
+    /// Verifies a token and returns its user, or `None` if the token is invalid.
     pub fn caller(&self, token: &str) -> Option<Caller> {
         self.reload_changed_keys(Instant::now());
         let (text, signature) = token.rsplit_once('.')?;
@@ -301,7 +301,8 @@ mod tests {
         assert!(refused("RS256", None, Some("ed.pub.pem")).contains("no key for this method"));
     }
 
-    /// A slow reload goes on after its caller has returned. Until it ends, further jobs are dropped.
+    /// Waits for a background reload to finish. A slow reload continues after its caller has returned, and new jobs are
+    /// dropped until it finishes.
     fn wait_for_reload(jwt: &Jwt) {
         loop {
             let (done, ran) = std::sync::mpsc::channel();

@@ -128,7 +128,7 @@ impl Method {
 /// A key pair, or only the public key.
 pub(super) struct Key {
     pair: Option<KeyPair>,
-    /// None for the methods with a secret (HMAC).
+    /// `None` for HMAC methods, which use a shared secret.
     public: Option<ParsedPublicKey>,
 }
 

@@ -1,18 +1,17 @@
-//! Authenticates callers by passwords, tokens and certificates, for all threads of a member.
+//! Authenticates callers by password, token or client certificate. Shared by all threads of a member.
 //!
-//! `etched_auth_store` has the users, and decides what each may do.
+//! `etched_auth_store` holds the users and decides what each may do.
 //!
 //! ```text
-//! a call ──> Credentials ──caller()──> Caller ──> header of its entry ──> apply: authorize again, then do it
-//!                           tokens       └──────> authorize at once: reads, watches, what concerns this member
+//! a call ──> Credentials ──caller()──> Caller ──> header of its entry ──> apply: authorize again, then execute
+//!                           tokens       └──────> authorize immediately: reads, watches, member-local requests
 //! Authenticate, UserAdd by root ──> Passwords (other threads)  ──> proposal without the password
 //!          a recently verified password ──> PasswordCache ─────────────^
 //! ```
-//! As in etcd, changes of keys are authorized in apply, in the order of the log and with the revision at which the
+//! As in etcd, writes to keys are authorized during apply, in raft log order, using the auth revision at which the
 //! caller was authenticated. All other requests are authorized where they are served.
 //!
-//! Invariant: the log of the server contains no password, hash or token. The log of raft contains no password in clear
-//! text.
+//! Invariant: the server log contains no password, hash or token. The raft log contains no plaintext password.
 
 mod after_apply;
 mod config;
@@ -58,7 +57,7 @@ pub struct Auth {
 pub enum TokenProvider {
     /// There are no tokens.
     Off,
-    /// Random tokens. Members know them from the applied login.
+    /// Random tokens. Each member registers a token when it applies the login entry.
     Simple(Mutex<SimpleTokens>),
     /// Signed tokens.
     Jwt(Arc<Jwt>),
@@ -110,11 +109,11 @@ impl Auth {
         self.users.revision()
     }
 
-    /// Returns the user of a call, by its token or certificate. The user is empty while authentication is disabled.
-    /// `now` is the time since the member's start.
+    /// Identifies the caller by its token or certificate. The caller is anonymous while authentication is disabled.
+    /// `now` returns the time since the member started.
     ///
     /// # Errors
-    /// [`Error::InvalidAuthToken`]: the token is not valid. A valid certificate does not help then.
+    /// [`Error::InvalidAuthToken`] if the token is invalid, even if the call also has a valid certificate.
     pub fn caller(
         &self,
         who: &Credentials,
@@ -167,8 +166,8 @@ impl Auth {
         }
     }
 
-    /// Whether the caller's token may come from an entry after `applied`, the last applied one. Then this member does
-    /// not know whether the token is valid.
+    /// Whether the caller's token may have been issued by an entry after `applied`, the last applied index. If so, the
+    /// local member cannot yet tell whether the token is valid.
     pub fn is_token_ahead(
         &self,
         who: &Credentials,
@@ -186,10 +185,10 @@ impl Auth {
         })
     }
 
-    /// Checks that `caller` has the permission for `action`.
+    /// Checks that `caller` has permission for `action`.
     ///
     /// # Errors
-    /// The reason why it does not.
+    /// The reason why the action is denied.
     pub fn authorize(
         &self,
         caller: &Caller,

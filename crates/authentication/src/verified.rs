@@ -1,15 +1,16 @@
-//! Remembers correct passwords for some time, so that the next login with the same password needs no hashing.
+//! Caches verified passwords briefly, so that a repeated login does not need bcrypt.
 //!
 //! ```text
-//! login ──> digest ──known?── yes ──> right
-//!                      └───── no ───> bcrypt ──right──> insert
+//! login ──> digest ──cached?── yes ──> accept
+//!                       └───── no ───> bcrypt ──correct──> insert
 //! ```
-//! Clients log in again when their tokens expire, and after a restart all clients do so at once. An entry is a digest
-//! of the password and of its hash in the auth store. The key of the digest exists only in this process, so an entry is
-//! useless elsewhere. Somebody who can read the memory of this process could test passwords faster against it than
-//! against the bcrypt hash. So only passwords of recent logins are remembered, and only for a short time. Each new
-//! revision of the auth store removes all entries, because it may have changed a password, a user or a role. Wrong
-//! passwords are always hashed.
+//! Clients log in again when their tokens expire, and after a restart they all do so at once. A cache entry is an HMAC
+//! of the password and its stored bcrypt hash. The HMAC key exists only in this process, so an entry is useless
+//! elsewhere.
+//!
+//! An attacker who can read the process's memory could test passwords faster against an entry than against the bcrypt
+//! hash. The cache therefore holds only recent logins, and only for a short time. Every new auth store revision clears
+//! it, because a password, user or role may have changed. Wrong passwords always go through bcrypt.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -20,7 +21,7 @@ use aws_lc_rs::rand::SystemRandom;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Time since the last login after which a password is hashed again. It is twice the lifetime of a token.
+/// How long a digest stays cached after its last use. This is twice the default lifetime of a token.
 const TTL: Duration = Duration::from_secs(600);
 /// Maximum number of digests. Further passwords are not cached.
 const CAPACITY: usize = 10_000;
@@ -39,7 +40,7 @@ struct CacheState {
     /// The revision of the auth store at which the passwords were correct.
     revision: u64,
     expires_at: HashMap<Digest, Instant>,
-    /// Whether a task removes expired digests.
+    /// Whether the task that removes expired digests is running.
     has_sweeper: bool,
 }
 
@@ -155,7 +156,7 @@ mod tests {
         verified.insert(digest, 8);
         verified.invalidate(9);
         assert_eq!(left(), 0);
-        // This check had started before the change.
+        // Simulate a password check that started before the change.
         verified.insert(digest, 8);
         assert_eq!(left(), 0);
     }

@@ -49,7 +49,7 @@ pub enum MembershipError {
     /// The member to promote is a voter already.
     #[error("membership: can only promote a learner member")]
     NotLearner,
-    /// The cluster has the largest allowed number of learners.
+    /// The cluster already has the maximum number of learners.
     #[error("membership: too many learner members in cluster")]
     TooManyLearners,
 }
@@ -57,7 +57,7 @@ pub enum MembershipError {
 /// The reason why a committed change is not applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfChangeError {
-    /// All members refuse it, and continue with the next entry.
+    /// Every member rejects the change and continues with the next entry.
     Refused(MembershipError),
     /// The change cannot be decoded. The server must stop, as etcd does: if it skipped the entry, it could diverge from
     /// members that can decode it.
@@ -111,7 +111,8 @@ pub fn validate(
                 return Err(MembershipError::IdExists.into());
             }
             check_urls_unused(&member.peer_urls, members.values())?;
-            // As in etcd, a voter whose JSON says learner does not count as a learner here.
+            // As in etcd, the limit does not apply to an `AddNode` change, even if its JSON marks the member as a
+            // learner.
             let learns = change.kind == ConfChangeKind::AddLearnerNode && member.is_learner;
             let learners = members.values().filter(|member| member.is_learner).count();
             if learns && learners >= learners_max {
@@ -172,7 +173,7 @@ pub fn decode(entry: &Entry) -> Result<ConfChange, etched_consensus::Error> {
     change.map_err(|reason| malformed_error(entry, reason))
 }
 
-/// The error for an entry that stops the server.
+/// Returns the fatal error for a membership change that cannot be decoded.
 pub fn malformed_error(entry: &Entry, reason: String) -> etched_consensus::Error {
     etched_consensus::Error::BadConfChange { index: entry.index, reason }
 }

@@ -9,9 +9,9 @@ use crate::same_urls;
 /// A member listed in the initial cluster configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitialMember {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its peer URLs.
+    /// The member's peer URLs.
     pub peer_urls: Vec<String>,
 }
 
@@ -39,7 +39,7 @@ pub enum ClusterState {
 /// The discovery service: another etcd cluster through which the members of a new one find each other.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Discovery {
-    /// Its endpoints, with or without a scheme.
+    /// The service's endpoints, with or without a scheme.
     pub endpoints: Vec<String>,
     /// Time limit for connecting.
     pub dial_timeout: Duration,
@@ -47,7 +47,7 @@ pub struct Discovery {
     pub request_timeout: Duration,
     /// Do not use TLS for endpoints without a scheme, unless there are certificates.
     pub insecure: bool,
-    /// Accept every certificate of the service.
+    /// Skip verification of the service's certificate.
     pub skip_verify: bool,
     /// Client certificate.
     pub cert_file: Option<PathBuf>,

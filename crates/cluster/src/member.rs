@@ -8,7 +8,7 @@ use etched_proto::etcdserverpb as pb;
 use etched_storage::Table;
 use serde::{Deserialize, Serialize};
 
-/// A changed row; None deletes it.
+/// A change to a database row: the table, the key and the new value. A value of `None` deletes the row.
 pub type Row = (Table, Bytes, Option<Bytes>);
 
 /// The ID of a member. It is never 0, which raft and the API use for "no member".
@@ -84,7 +84,7 @@ pub(crate) fn go_json(value: &impl Serialize) -> Bytes {
     let mut escaped = String::with_capacity(json.len());
     for character in json.chars() {
         match character {
-            // These characters occur only in strings.
+            // In JSON, these characters can occur only inside strings, so escaping them is always safe.
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
                 escaped += &format!("\\u{:04x}", u32::from(character));
             }

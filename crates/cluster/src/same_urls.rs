@@ -70,7 +70,7 @@ fn quoted(texts: &[String]) -> String {
     format!("[{}]", texts.join(" "))
 }
 
-/// Returns None for a unix socket.
+/// Splits an HTTP or HTTPS URL into its parts. Returns `None` for other URLs, such as those of Unix sockets.
 fn split_url(url: &str) -> Option<MemberUrl<'_>> {
     MemberUrl::split(url).filter(|url| url.scheme.starts_with("http"))
 }
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn a_name_without_an_address_is_given_up_before_the_deadline() {
         let deadline = Instant::now() + RETRY_INTERVAL / 2;
-        // With this port, the look-up fails without a name server.
+        // The invalid port makes the lookup fail without contacting a name server.
         let error = resolve("http://a:x", deadline).expect_err("no address");
         assert!(error.starts_with(r#"failed to resolve "http://a:x""#), "{error}");
     }

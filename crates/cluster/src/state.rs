@@ -40,7 +40,7 @@ pub struct Cluster {
     pub alarms: BTreeSet<(u64, i32)>,
 }
 
-/// A row of cluster state cannot be decoded.
+/// The error for a stored row of cluster state that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("table {table:?} holds a row that does not read: {reason}")]
 pub struct BadRow {
@@ -49,10 +49,10 @@ pub struct BadRow {
 }
 
 impl Cluster {
-    /// Reads the state from the rows of a store, or of a database of etcd.
+    /// Loads the state from the rows of an etched or etcd database.
     ///
     /// # Errors
-    /// [`BadRow`], for a row that also stops etcd; or an error of `rows`.
+    /// [`BadRow`] for a row that etcd would also fail on, or any error from `rows`.
     pub fn restore<E: From<BadRow>>(
         rows: impl Fn(Table) -> Result<Vec<(Bytes, Bytes)>, E>,
     ) -> Result<Self, E> {
@@ -200,7 +200,7 @@ impl Cluster {
         vec![(Table::Cluster, Bytes::from_static(b"downgrade"), Some(value))]
     }
 
-    /// A learner becomes a voter.
+    /// Promotes a learner to a voter.
     fn promote(&mut self, id: u64) -> Vec<Row> {
         let Some(member) = self.members.get_mut(&id) else { return Vec::new() };
         member.is_learner = false;
@@ -260,12 +260,12 @@ fn bad_row(table: Table, reason: impl ToString) -> BadRow {
     BadRow { table, reason: reason.to_string() }
 }
 
-/// The id in the key of a row about a member.
+/// Parses the hexadecimal member id in a row's key.
 fn hex_id(table: Table, key: &[u8]) -> Result<u64, BadRow> {
     u64::from_str_radix(&String::from_utf8_lossy(key), 16).map_err(|error| bad_row(table, error))
 }
 
-/// Checks the text of a version.
+/// Returns the stored version as a string, after checking that it parses.
 fn version(bytes: &[u8]) -> Result<String, BadRow> {
     let text = String::from_utf8_lossy(bytes).into_owned();
     match Version::parse(&text) {

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::member::Member;
 use crate::state::Cluster;
 
-/// The v2 store as JSON.
+/// Encodes the cluster's members and version as the JSON of a v2 store.
 pub fn encode(cluster: &Cluster) -> Bytes {
     let members = cluster.members.values().map(member).collect();
     let removed = cluster.removed.iter().map(|id| file(format!("/0/removed_members/{id:x}"), ""));
@@ -43,12 +43,12 @@ struct StoredNode {
     children: Option<BTreeMap<String, Self>>,
 }
 
-/// Whether a path has data of clients: a key, a user or a role.
+/// Whether `path` holds client data: a key, a user or a role.
 pub fn is_client_data(path: &str) -> bool {
     ["/1/", "/2/users/", "/2/roles/"].iter().any(|directory| path.starts_with(directory))
 }
 
-/// Reads the JSON of a v2 store. None if it is something else.
+/// Parses the JSON of a v2 store. Returns `None` if the input is not a valid v2 store.
 pub fn read(json: &[u8]) -> Option<V2Store> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 /// The version of etcd that this server behaves like.
 pub const ETCD_VERSION: &str = "3.7.5";
 
-/// The version of the API that its clients send.
+/// The API version that the clients of that etcd version send.
 pub const API_VERSION: &str = "3.7";
 
 /// This server's version, without the patch number.
@@ -15,7 +15,7 @@ pub const OWN: Version = Version { major: 3, minor: 7, patch: 0 };
 /// The oldest etcd that can be in one cluster with this server.
 pub const OLDEST_MEMBER: Version = Version::from_minor(5);
 
-/// The lowest version of a cluster. A new cluster has it until the versions of all members are known.
+/// The lowest cluster version. A new cluster uses it until the versions of all members are known.
 const MIN_CLUSTER: Version = Version { major: 3, minor: 0, patch: 0 };
 
 /// A version of three numbers. A suffix (`-rc.0`, `+build`) is checked and ignored.
@@ -112,12 +112,12 @@ pub fn decide(
 /// Returns the version that a server advertises to hold the cluster at version `cluster`, or `None` if no hold is
 /// needed.
 pub fn held_version(cluster: Version) -> Option<Version> {
-    // A new cluster has the lowest version only until all members have answered.
+    // Do not hold at `MIN_CLUSTER`, which a new cluster uses only until all members have reported their versions.
     (MIN_CLUSTER < cluster && cluster < OWN).then(|| cluster.max(OLDEST_MEMBER))
 }
 
-/// The versions of clusters that this server can join. With `downgrade`, the versions of clusters that it can join
-/// during a downgrade to its own version.
+/// Returns the cluster versions that this server can join. If `downgrade` is set, returns those that it can join while
+/// the cluster is being downgraded to this server's version.
 pub fn joinable_versions(downgrade: bool) -> RangeInclusive<Version> {
     let above = Version { minor: OWN.minor + 1, ..OWN };
     if downgrade { above..=above } else { MIN_CLUSTER..=OWN }

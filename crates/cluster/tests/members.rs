@@ -1,4 +1,4 @@
-//! What the cluster knows about its members and its version.
+//! Tests of the cluster's membership and version state.
 
 use std::time::Duration;
 

@@ -75,7 +75,7 @@ pub enum InvalidMessage {
         /// Last index of the log.
         last: u64,
     },
-    /// A vote that this member has not requested.
+    /// A vote response arrived before the local member requested any votes.
     #[error("a vote that nobody asked for")]
     UnsolicitedVote,
     /// The metadata of the snapshot is missing or invalid.
@@ -107,7 +107,7 @@ pub(crate) struct NodeView {
     pub(crate) is_unsynced: bool,
 }
 
-/// Checks whether raft-rs may get `message`.
+/// Checks that `message` is safe to pass to raft-rs, and returns its type.
 pub(crate) fn check(message: &Message, view: &NodeView) -> Result<MessageType, InvalidMessage> {
     let number = message.r#type.unwrap_or_default();
     let kind = MessageType::try_from(number).map_err(|_| InvalidMessage::Type(number))?;

@@ -78,7 +78,7 @@ impl Commits {
         entry.kind == EntryKind::Normal || entry.index <= self.saved
     }
 
-    /// Whether a membership change waits and no append covers it yet.
+    /// Whether a membership change is waiting and no issued append carries a commit index that covers it.
     pub(crate) fn needs_append(&self) -> bool {
         self.last_conf_change > self.returned
     }
@@ -93,7 +93,7 @@ impl Commits {
         self.idle_ticks = self.idle_ticks.saturating_add(1);
     }
 
-    /// An append with this commit index was returned to the caller.
+    /// Records that an append with this commit index was handed to the caller.
     pub(crate) fn append_returned(&mut self, commit: u64) {
         assert!(commit >= self.returned, "commit index {commit} follows {}", self.returned);
         self.returned = commit;
@@ -106,7 +106,7 @@ impl Commits {
         self.saved = self.saved.max(commit);
     }
 
-    /// The snapshot at `index` replaces all entries that are not applied.
+    /// Discards the waiting entries, because the snapshot at `index` replaces them.
     pub(crate) fn restart_after(&mut self, index: u64) {
         assert!(index >= self.last, "snapshot {index} is older than committed entry {}", self.last);
         self.last = index;

@@ -33,7 +33,7 @@ pub enum ConfChangeKind {
     AddLearnerNode,
 }
 
-/// Why bytes are not a [`ConfChange`].
+/// An error from decoding a [`ConfChange`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfChange {
     /// The bytes are not a protobuf message of this type.
@@ -90,7 +90,7 @@ impl ConfChange {
         raftpb::ConfChange::decode(as_go::rewrite(message, data).ok()?).ok()
     }
 
-    /// The change for raft-rs; None for an update, which does not concern raft.
+    /// Converts the change for raft-rs. Returns `None` for a member update, which does not affect raft.
     pub(crate) fn for_raft(&self) -> Option<eraftpb::ConfChange> {
         let mut change = eraftpb::ConfChange::default();
         change.set_change_type(match self.kind {

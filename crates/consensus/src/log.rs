@@ -30,9 +30,9 @@ const CAPACITY_MIN: usize = 1 << 16;
 /// Applied entries that must be retained for a follower that is offline or receiving a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RetainedEntries {
-    /// Entries after this index.
+    /// The entries after this index are retained.
     pub(crate) above: u64,
-    /// They are dropped if the log gets larger than this.
+    /// The entries are dropped anyway if the in-memory log exceeds this size.
     pub(crate) bytes_max: usize,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Log {
     pub(crate) spilled: SpilledEntries,
     /// Entries after this index are spilled when they leave memory.
     spill_above: Option<u64>,
-    /// [`KEEP_BYTES_MAX`] or less.
+    /// Size limit for the applied entries retained for slow followers. At most [`KEEP_BYTES_MAX`].
     pub(crate) keep_bytes_max: usize,
     /// Hard limit on the size of the entries retained for a follower that is receiving a snapshot.
     pub(crate) retained_bytes_max: usize,
@@ -62,7 +62,7 @@ pub(crate) struct Log {
     snapshots: RefCell<Snapshots>,
 }
 
-/// Snapshots for followers, by follower.
+/// Pending snapshot requests and offers, keyed by follower.
 #[derive(Debug, Default)]
 struct Snapshots {
     /// Followers for which raft-rs has requested a snapshot since the last [`Log::take_snapshot_requests`].
@@ -127,7 +127,8 @@ impl Log {
         self.set_spill_above(None);
     }
 
-    /// Drops the spilled entries if none of them is after `index`.
+    /// Sets the index after which evicted entries are spilled. Drops the spilled entries if none of them is after
+    /// `index`.
     pub(crate) fn set_spill_above(&mut self, index: Option<u64>) {
         self.spill_above = index;
         if index.is_none_or(|index| index + 1 >= self.first) {

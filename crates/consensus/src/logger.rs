@@ -13,7 +13,7 @@ use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Seria
 /// shorter.
 const ID_DIGITS_MIN: usize = 15;
 
-/// Lines of raft-rs that are left out, because [`configuration`] and [`started`] log the same.
+/// raft-rs messages that are suppressed, because [`configuration`] and [`started`] log the same information.
 const SUPPRESSED_LINES: [&str; 3] =
     ["switched to configuration", "newRaft", "RawNode created with id"];
 
@@ -59,7 +59,7 @@ impl Drain for ToTracing {
     }
 }
 
-/// A logger of member `id`.
+/// Creates the raft-rs logger for member `id`.
 pub(crate) fn logger(id: u64) -> Logger {
     Logger::root(ToTracing { id }, slog::o!())
 }
@@ -87,7 +87,7 @@ fn voters(state: &ConfState) -> Vec<u64> {
     voters
 }
 
-/// `voters=(1 2) learners=(3)`
+/// Formats the membership as in `voters=(1 2) learners=(3)`.
 fn members(state: &ConfState) -> String {
     let list = |ids: &[u64]| {
         let mut ids = ids.to_vec();
@@ -143,7 +143,7 @@ fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
     lines.iter().map(|line| format!("{own} {}", to_etcd_wording(line))).collect()
 }
 
-/// The line for the vote of a candidate for itself, which raft-rs does not log.
+/// Returns the log lines for a candidate's vote for itself, which raft-rs does not log.
 fn own_vote_lines(text: &str, own: &str, term: &str) -> Vec<String> {
     let response = match text {
         _ if text.starts_with("became pre-candidate") => "MsgPreVoteResp",
@@ -170,7 +170,7 @@ fn vote_request_lines(fields: &Fields) -> Vec<String> {
     .collect()
 }
 
-/// Replaces ids of members by hexadecimal ones, and names of message types by etcd's.
+/// Rewrites member ids in hexadecimal, and replaces message type names with etcd's.
 fn to_etcd_wording(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -192,7 +192,7 @@ fn to_etcd_wording(text: &str) -> String {
     out
 }
 
-/// The fields of a line of raft-rs.
+/// The key-value fields of a raft-rs log record.
 #[derive(Default)]
 struct Fields(Vec<(Key, String)>);
 

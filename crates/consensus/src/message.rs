@@ -143,7 +143,7 @@ pub(crate) const fn is_marked(message: &eraftpb::Message) -> bool {
     message.reject_hint & MARK != 0
 }
 
-/// A follower's statement that it could lead.
+/// A follower's offer to take over as leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LeadershipOffer {
     /// The leader's timestamp from the heartbeat that requested this offer.
@@ -152,7 +152,7 @@ pub(crate) struct LeadershipOffer {
     pub(crate) lateness: Duration,
 }
 
-/// The leader's time, if this heartbeat asks for offers.
+/// Returns the leader's timestamp if the heartbeat requests leadership offers.
 pub(crate) fn offer_request(heartbeat: &eraftpb::Message) -> Option<Duration> {
     (heartbeat.index != 0).then(|| Duration::from_millis(heartbeat.index))
 }
@@ -172,7 +172,7 @@ pub(crate) const fn set_offer(response: &mut eraftpb::Message, offer: Leadership
     response.reject_hint |= (offer.lateness.as_millis() as u64) << 1;
 }
 
-/// The field for the term of a vote's commit index.
+/// Returns the wire field that carries `commit_term` in a vote request or response.
 fn commit_term_field(message: &mut eraftpb::Message) -> Option<&mut u64> {
     use eraftpb::MessageType as Type;
     match message.get_msg_type() {

@@ -24,13 +24,13 @@ pub struct ReadState {
     pub index: u64,
 }
 
-/// The contexts of this member since its start.
+/// Generates and tracks the local member's ReadIndex contexts for one boot.
 #[derive(Debug)]
 pub(crate) struct ReadContexts {
     member: u64,
     boot: u64,
     counter: u64,
-    /// The original contexts of the reads of peers, by our ids.
+    /// The original context of each peer read, keyed by the local id that replaced it.
     peer_contexts: HashMap<u64, Bytes>,
     /// Reads that wait until this leader has committed an entry in its term.
     postponed: Vec<eraftpb::Message>,
@@ -74,7 +74,8 @@ impl ReadContexts {
         Some(ours)
     }
 
-    /// Keeps a read until the leader has committed an entry in its term, if there is space.
+    /// Defers a read until the leader has committed an entry in its term. Drops the read if too many are already
+    /// deferred.
     pub(crate) fn postpone(&mut self, message: eraftpb::Message) {
         if self.postponed.len() < POSTPONED_MAX {
             self.postponed.push(message);

@@ -48,7 +48,7 @@ impl Node {
             output.append = Some(self.issue_append(None, Vec::new(), false, false));
         }
         output.snapshots_wanted = self.raw.mut_store().take_snapshot_requests();
-        // Closes full windows. There were no responses since the last call, so no window opens.
+        // Close any windows that are now full. No responses have arrived since the previous `adjust`, so none can open.
         self.flow.adjust(self.raw.raft.raft_log.last_index(), self.raw.raft.mut_prs());
         self.after_step();
         output
@@ -133,8 +133,8 @@ impl Node {
                 let _ = self.raw.raft.step(message);
             }
         }
-        // Waits until raft-rs has been told that the snapshot is on disk, see `persisted`: the caller applies it at
-        // once.
+        // Return the snapshot only after raft-rs knows that it is on disk (see `persisted`), because the caller applies
+        // it immediately.
         let persisted = self.raw.raft.raft_log.persisted;
         let snapshot = self.installed.take_if(|mark| mark.index <= persisted);
         let mut output = Output { snapshot, ..Output::default() };
@@ -195,7 +195,7 @@ impl Node {
         Some(self.issue_append(snapshot, entries, blocks_messages, replaces))
     }
 
-    /// Makes the next append.
+    /// Creates the next append and tracks it as unsynced.
     fn issue_append(
         &mut self,
         snapshot: Option<SnapshotMark>,

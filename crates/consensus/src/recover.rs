@@ -1,4 +1,4 @@
-//! `--force-new-cluster`: makes a cluster of one member from the data of that member.
+//! Implements `--force-new-cluster`, which turns one member's data into a single-member cluster.
 
 use bytes::Bytes;
 use etched_wal::{Entry, EntryKind, HardState};
@@ -52,7 +52,7 @@ pub fn force_new_cluster(
     let mut changes: Vec<ConfChange> =
         others.map(|member| change(ConfChangeKind::RemoveNode, *member, Bytes::new())).collect();
     if !members.contains(&id) {
-        // First, so that there is always a voter.
+        // Add the member before removing the others, so that there is always a voter.
         changes.insert(0, change(ConfChangeKind::AddNode, id, context));
     }
     let term = hard_state.term.max(1);

@@ -22,7 +22,7 @@ pub trait Spill: Debug + Send {
     fn clear(&mut self);
 }
 
-/// The entries directly before those in memory.
+/// The spilled entries, which directly precede those in memory.
 #[derive(Debug, Default)]
 pub(crate) struct SpilledEntries {
     pub(crate) spill: Option<Box<dyn Spill>>,

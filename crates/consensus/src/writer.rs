@@ -25,11 +25,10 @@ pub struct Append {
 }
 
 impl Append {
-    /// Adds `next`, so that both need only one sync. Returns `next` if it has a snapshot, which needs a write of its
-    /// own.
+    /// Merges `next` into this append, so that both share one fsync.
     ///
     /// # Errors
-    /// `next` has a snapshot.
+    /// Returns `next` unchanged if it carries a snapshot, which needs a separate write.
     pub fn merge(&mut self, next: Self) -> Result<(), Box<Self>> {
         if next.snapshot.is_some() {
             return Err(Box::new(next));
@@ -46,8 +45,10 @@ impl Append {
     }
 }
 
-/// Chooses the mark at which to open the log of a store that has applied index `applied`: the newest one that is at
-/// least `kept` entries older, for slow followers, or else the oldest one. None if all marks are newer than the store.
+/// Chooses the snapshot mark at which to open the WAL for a store that has applied index `applied`.
+///
+/// Prefers the newest mark that leaves at least `kept` entries for slow followers, and falls back to the oldest mark.
+/// Returns `None` if all marks are newer than the store.
 pub fn mark_to_open_at(
     mut marks: Vec<SnapshotMark>,
     applied: u64,
@@ -77,7 +78,7 @@ struct Checkpoint {
     wal_bytes: u64,
 }
 
-/// The maximum bytes of log that are retained for slow followers, however few entries that is.
+/// Limit on the WAL bytes retained for slow followers, regardless of the number of entries.
 const RETAINED_BYTES_MAX: u64 = 64 << 20;
 /// The retained log is also limited to the free space divided by this. A follower that is further behind gets a
 /// snapshot.
@@ -130,9 +131,9 @@ impl<D: Disk> Writer<D> {
         Ok(joined.map(|last| last.number))
     }
 
-    /// A new commit index alone is not written at once, but with the next entries.
+    /// Writes the entries, and the hard state if it has changed, then fsyncs the WAL.
     pub(crate) fn save(&mut self, state: HardState, entries: &[Entry]) -> Result<(), Error> {
-        // `sync_commit` may have overtaken this append.
+        // `sync_commit` may already have saved a higher commit index.
         let state = HardState { commit: state.commit.max(self.saved.commit), ..state };
         let last = entries.last().map_or(self.wal.last_index(), |last| last.index);
         assert!(state.commit <= last, "{state:?} commits entries that the log lacks after {last}");

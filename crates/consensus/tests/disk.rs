@@ -264,7 +264,7 @@ fn a_leader_whose_disk_hangs_hands_over() {
     group.propose(1, "a");
     group.run();
     let began = group.now;
-    // A second until the append is late, and an election timeout.
+    // It takes one second (10 ticks) for the append to count as late, and then one election timeout until the transfer.
     for _ in 0..10 + ELECTION_TICKS {
         assert!(group.at(1).node.is_leader(), "after {:?}", group.now - began);
         group.tick(1);
@@ -282,7 +282,7 @@ fn a_leader_whose_disk_hangs_hands_over() {
 
 #[test]
 fn a_leader_stays_while_all_disks_are_slow() {
-    // Each sync takes two seconds. Those of the followers end this many ticks before the leader's.
+    // Each fsync takes two seconds. The followers' fsyncs finish `ahead` ticks before the leader's.
     for ahead in [0, 5, 15, 19] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
         for tick in 1..100 {
@@ -302,7 +302,7 @@ fn a_leader_stays_while_all_disks_are_slow() {
 
 #[test]
 fn a_leader_stays_while_its_appends_wait_behind_a_slow_sync() {
-    // Each sync takes three seconds, and covers only the appends from before its beginning.
+    // Each fsync takes three seconds, and covers only the appends issued before it started.
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let mut syncing = [None; 3];
     for tick in 0..150 {

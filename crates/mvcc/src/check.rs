@@ -167,11 +167,11 @@ impl<'a> WriteSet<'a> {
     }
 }
 
-/// Rejects a put that keeps the value or the lease of a key, if the transaction may have deleted that key before.
+/// Rejects a put with `ignore_value` or `ignore_lease` if the transaction may already have deleted its key.
 ///
-/// After the check in [`check_duplicate_keys`], only a deletion without an upper bound can have done that, and no put in between can
-/// have written the key again. `deleted` is the lowest key of such deletions up to here. Returns the lowest one after
-/// the branch.
+/// Once [`check_duplicate_keys`] has passed, only a deletion without an upper bound can have deleted the key, and no
+/// put in between can have recreated it. `deleted` is the lowest start key of such deletions so far. Returns its
+/// updated value.
 fn check_ignore_after_delete<'a>(
     ops: &'a [RequestOp],
     mut deleted: Option<&'a [u8]>,

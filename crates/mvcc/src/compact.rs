@@ -50,7 +50,7 @@ impl CompactState {
 }
 
 impl Compaction {
-    /// Continues after a restart: a compaction that is not finished is pruned again.
+    /// Restores the state after a restart. An unfinished compaction is pruned again from the start.
     pub(crate) fn resume(core: Arc<Core>, state: CompactState) -> Self {
         Self { core, state, newly_scheduled: false, cursor: None }
     }

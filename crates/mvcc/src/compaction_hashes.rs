@@ -1,6 +1,6 @@
 //! The hashes of the newest compactions, for HashKV.
 
-/// This many hashes are kept.
+/// Maximum number of hashes to keep.
 const HASHES_MAX: usize = 10;
 
 /// A hash over the records up to one revision.
@@ -33,7 +33,8 @@ impl CompactionHashes {
         self.0.iter().map(|kept| kept.hash).find(|kept| kept.revision == revision)
     }
 
-    /// The hashes of compactions that left a key, see [`Reader::compaction_hashes`](crate::Reader::compaction_hashes).
+    /// Returns the hashes of compactions after which at least one key existed. See
+    /// [`Reader::compaction_hashes`](crate::Reader::compaction_hashes).
     pub(crate) fn comparable(&self) -> Vec<KvHash> {
         self.0.iter().filter(|kept| kept.has_live_keys).map(|kept| kept.hash).collect()
     }

@@ -1,4 +1,4 @@
-//! Evaluates the compares of a transaction on the state before it.
+//! Evaluates a transaction's compares against the state before the transaction.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -17,7 +17,7 @@ use crate::limit;
 use crate::record::Revision;
 use crate::shared::{Core, Snapshot};
 
-/// Number of records that are read together. A compare that is false reads no further batch.
+/// Number of records per read batch. No further batch is read once the compare is known to be false.
 const BATCH: usize = limit(256, 2);
 /// With at least this many bytes of records, a second thread saves much more time than it takes to start.
 const TWO_THREADS_BYTES_MIN: usize = limit(4 << 20, 64);
@@ -88,7 +88,7 @@ fn evaluate_records(
     std::thread::scope(|scope| {
         let second = Builder::new().name("compare".to_owned()).spawn_scoped(scope, read);
         let own = read();
-        // If the system cannot start a thread, this one has read all batches.
+        // If the second thread could not be spawned, the current thread has already read all batches.
         let Ok(second) = second else { return own };
         Ok(second.join().unwrap_or_else(|panic| resume_unwind(panic))? & own?)
     })
@@ -123,8 +123,8 @@ fn kv_from_entry(entry: Entry) -> Kv<'static> {
     }
 }
 
-/// An operand of another kind than the target counts as 0 or empty. An unknown target counts as equal, and an unknown
-/// result as true.
+/// Evaluates the compare for one key. An operand whose type does not match the target is treated as 0 or empty. An
+/// unknown target compares as equal, and an unknown operator evaluates to true.
 fn evaluate_kv(compare: &Compare, kv: &Kv<'_>) -> bool {
     let operand = compare.target_union.as_ref();
     let ordering = match CompareTarget::try_from(compare.target) {

@@ -16,7 +16,7 @@ pub enum Error {
     /// The requested revision is above the current revision.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
-    /// `ignore_value` or `ignore_lease` on a key that does not exist; an operation without content.
+    /// `ignore_value` or `ignore_lease` is set for a key that does not exist, or an operation is empty.
     #[error("etcdserver: key not found")]
     KeyNotFound,
     /// The put names a lease that does not exist.

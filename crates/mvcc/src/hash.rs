@@ -78,7 +78,7 @@ impl HashJob {
     }
 }
 
-/// Decides which keys count when etcd checks whether anything is kept at the hashed revision. If nothing is, etcd
+/// Selects which keys count in etcd's check for retained keys at the hashed revision. If the check finds none, etcd
 /// hashes all records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Keep {
@@ -250,7 +250,7 @@ fn combine_sections(sections: &Sections, revision: i64, compact_revision: i64) -
     KvHash { hash: sections.crc_after(crc32c::crc32c(b"key")), compact_revision, revision }
 }
 
-/// The key of etcd's bucket: main, `_`, sub, and `t` for a tombstone.
+/// Returns the record's key in etcd's `key` bucket: main revision, `_`, sub revision, and `t` for a tombstone.
 fn bucket_key(revision: Revision, record: RawRecord<'_>) -> [u8; 18] {
     let mut name = [0; 18];
     name[..8].copy_from_slice(&revision.main.to_be_bytes());

@@ -14,7 +14,7 @@ use crate::kv::Kv;
 use crate::record::Revision;
 use crate::shared::Core;
 
-/// Makes the blocks of a [`SavedIndex`](crate::SavedIndex), one after the other.
+/// Produces the blocks of a [`SavedIndex`](crate::SavedIndex) in order.
 #[derive(Debug)]
 pub struct IndexEncoder {
     core: Arc<Core>,
@@ -36,7 +36,7 @@ impl IndexEncoder {
         let Some((key, from)) = self.next.take() else { return Ok(None) };
         let tree = self.core.shared.read().tree.clone();
         let mut block = Vec::with_capacity(bytes_max);
-        // The changes whose lease is needed, and the end of each in the block.
+        // The changes whose lease id must be filled in, each with its end offset in the block.
         let mut leased: Vec<(Revision, usize)> = Vec::new();
         let mut last_key: &[u8] = &[];
         tree.visit_changes(&key, from, |key, entry| {
@@ -63,8 +63,8 @@ impl IndexEncoder {
         Ok(Some(block).filter(|block| !block.is_empty()))
     }
 
-    /// The lessor may be ahead of storage, so the leases come from the records. A missing record has been removed, and
-    /// a start skips its change.
+    /// Fills in the lease ids. They are read from the records, because the lessor may be ahead of storage. A missing
+    /// record has been removed, so startup will skip its change.
     fn put_leases(
         &self,
         block: &mut [u8],

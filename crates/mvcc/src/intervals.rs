@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// A union of intervals of keys. The map has disjoint intervals: the lowest key of each, and its end. None: no end.
+/// A union of key intervals, stored as a map from the start of each disjoint interval to its end (`None` if unbounded).
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Intervals(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 

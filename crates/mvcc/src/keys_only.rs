@@ -9,7 +9,7 @@ use crate::kv::Kv;
 use crate::record::Revision;
 use crate::shared::Core;
 
-/// Bytes of the longest field `lease`: a tag, and a negative id.
+/// Maximum encoded size of the `lease` field: a tag and a negative id.
 pub(crate) const LEASE_FIELD_MAX: usize = 11;
 
 /// Returns the lease ids of the entries that have a lease, in order. The caller must hold a pin or be the writer.

@@ -93,8 +93,8 @@ impl Record {
 }
 
 impl<'r> RawRecord<'r> {
-    /// Reads the record, and checks that a store can have it at `revision`. The index uses most of these fields instead
-    /// of the record. For example, it computes the length of a response from them.
+    /// Decodes the record and checks that it is valid at `revision`. The index caches most of these fields and uses
+    /// them without reading the record, for example to compute the length of a response.
     pub(crate) fn validate(self, revision: Revision) -> Result<Kv<'r>, RecordsError> {
         let Revision { main, sub } = revision;
         let wrong = |what: &str| Err(RecordsError(format!("record {main}/{sub} {what}")));
@@ -126,7 +126,8 @@ impl<'r> RawRecord<'r> {
 /// Flag set in the tail of a record that has a lease.
 pub(crate) const LEASED: u32 = 1 << 31;
 
-/// Bytes of the value and the lease in a record, with [`LEASED`]. The index keeps this number for each put.
+/// Returns a record's tail: the encoded size of its value and lease fields, plus the [`LEASED`] flag if it has a lease.
+/// The index stores this number for each put.
 pub(crate) fn tail_len(value: &[u8], lease: i64) -> u32 {
     pack_tail(bytes_len(value) + number_len(lease), lease)
 }
@@ -147,7 +148,7 @@ pub(crate) fn tombstone(key: &[u8]) -> Record {
     Record { tombstone: true, bytes: Kv { key, ..Kv::default() }.encode() }
 }
 
-/// Bytes of a field `kvs` whose content has `len` bytes.
+/// Returns the encoded size of a `kvs` field with a payload of `len` bytes.
 pub(crate) fn field_len(len: usize) -> usize {
     1 + encoded_len_varint(len as u64) + len
 }

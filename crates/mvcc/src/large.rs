@@ -48,8 +48,8 @@ pub enum RangeResult {
     Complete(RawRangeResponse),
     /// A response that has to be read window by window.
     Large(LargeRange),
-    /// A large response that is not in key order. [`Reader::range`](crate::Reader::range) has to make it, and needs twice
-    /// its size in memory.
+    /// A large response that is not in key order. The caller must use [`Reader::range`](crate::Reader::range), which
+    /// needs twice the response's size in memory.
     LargeUnordered,
 }
 
@@ -57,7 +57,7 @@ pub enum RangeResult {
 #[derive(Debug)]
 pub struct LargeRange {
     core: Arc<Core>,
-    /// `key` is where the next window begins.
+    /// The request, with `key` advanced to the start of the next window.
     request: RangeRequest,
     revision: i64,
     /// Keys that are not read yet.
@@ -74,7 +74,7 @@ pub struct Window {
     /// Encoded fields `kvs` of `RangeResponse`, one after the other. A block may end inside a record.
     pub blocks: Vec<Bytes>,
     keys: usize,
-    /// The key after the last one.
+    /// The start key of the next window.
     next: Bytes,
 }
 
@@ -131,7 +131,7 @@ impl LargeRange {
         RawRangeResponse { more, count: count as i64, ..RawRangeResponse::default() }
     }
 
-    /// Bytes of all windows together.
+    /// Returns the total size of all windows in bytes.
     pub fn bytes(&self) -> usize {
         self.measure.bytes
     }
@@ -339,7 +339,7 @@ fn is_scattered(slots: &[RecordSlot], near: i64) -> bool {
     slots.windows(2).map(gap).sum::<i64>() > WASTE_MAX * slots.len() as i64
 }
 
-/// The tag and length that come before the content of a field `kvs`, and their number of bytes.
+/// Encodes the tag and length prefix of a `kvs` field. Returns the buffer and the number of bytes used.
 pub(crate) fn field_header(len: usize) -> ([u8; 11], usize) {
     let mut head = [0; 11];
     let mut at = 1;

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-/// The part of the lessor that writes need: which leases exist, and which keys they have.
+/// The lessor operations that writes need: checking that a lease exists, and attaching and detaching keys.
 ///
-/// The calls have the same order as in etcd, so both end in the same state.
+/// The store makes these calls in the same order as etcd, so the lessor ends up in the same state.
 pub trait Leases {
     /// Whether a lease with this id has been granted and not revoked.
     fn exists(&self, id: i64) -> bool;

@@ -30,7 +30,7 @@ const PAGE_MAX: usize = limit(1024, 3);
 pub(crate) struct Selection {
     /// In key order.
     entries: Vec<Entry>,
-    /// For requests with `keys_only`: the encoded responses for `entries` without their leases, and the end of each one.
+    /// For `keys_only` requests: the encoded `KeyValue` of each entry without its lease, and the end offset of each.
     encoded: (BytesMut, Vec<usize>),
     /// See [`Selection::lens`].
     lens: Option<Vec<u32>>,
@@ -66,7 +66,8 @@ pub(crate) fn check_target(request: &RangeRequest) -> Result<(), Error> {
     SortTarget::try_from(request.sort_target).map(|_| ()).map_err(|_| Error::UnknownSortTarget)
 }
 
-/// Whether the selection at `revision` is quick enough for the lock: at most one page of keys, at the current revision.
+/// Whether the selection is cheap enough to run under the lock: a single key, or a count or at most one page of keys at
+/// the current revision.
 pub(crate) fn is_small(tree: &Tree, request: &RangeRequest, revision: i64, current: i64) -> bool {
     if matches!(keys(request), KeyRange::One(_)) {
         return true;
@@ -78,10 +79,10 @@ pub(crate) fn is_small(tree: &Tree, request: &RangeRequest, revision: i64, curre
             || tree.count(keys(request), revision) <= PAGE_MAX)
 }
 
-/// Number of keys to look at: one more than the limit, or None for all of them.
+/// Returns the number of keys to visit: one more than the limit, or `None` for all keys.
 ///
-/// A sort or a filter needs all keys. But a sort target without a sort order does not count as a sort here, as in etcd.
-/// Such a response is sorted in the end, but has only the first keys in key order.
+/// Sorting and filtering need all keys. As in etcd, a sort target without a sort order does not count as sorting here.
+/// Such a request selects the first keys in key order, and sorts only those.
 fn fetch_limit(request: &RangeRequest) -> Option<usize> {
     let limit = usize::try_from(request.limit).ok().filter(|&limit| limit > 0)?;
     let all = !is_default_order(request) || has_revision_filters(request);
@@ -126,18 +127,18 @@ pub(crate) fn matches_filters(request: &RangeRequest, entry: Entry) -> bool {
 pub(crate) struct RangeSize {
     /// Keys in the response.
     pub(crate) keys: usize,
-    /// Bytes of the `kvs` fields. This is an upper bound if the response is not in key order. It is also one with
-    /// `keys_only`, where a key with a lease counts with its whole record, because that record has to be read.
+    /// Total size of the `kvs` fields in bytes. This is only an upper bound if the response is not in key order. With
+    /// `keys_only`, it includes the whole record of each leased key, because that record must be read.
     pub(crate) bytes: usize,
     /// Whether one of the first `keys` keys has a lease.
     pub(crate) has_leases: bool,
     pub(crate) more: bool,
     pub(crate) count: usize,
-    /// Whether the limit ended the count.
+    /// Whether counting stopped at the limit, so that `count` may be too low.
     is_count_partial: bool,
 }
 
-/// Measures a response that is not only a count.
+/// Computes the size of the response to a request without `count_only`.
 pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> RangeSize {
     let limit = fetch_limit(request).unwrap_or(usize::MAX);
     let by_value = request.sort_target == SortTarget::Value as i32;
@@ -171,7 +172,7 @@ pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> Ran
 }
 
 impl RangeSize {
-    /// Counts all keys in the range too.
+    /// Extends `count` to cover the whole range if counting stopped at the limit.
     pub(crate) fn with_total_count(
         mut self,
         tree: &Tree,
@@ -239,7 +240,7 @@ pub(crate) fn key_only(key: &[u8], entry: Entry) -> Kv<'_> {
     }
 }
 
-/// Whether the response comes from the index, except for its leases.
+/// Whether the response can be built from the index alone, apart from lease ids.
 pub(crate) fn needs_no_values(request: &RangeRequest) -> bool {
     request.keys_only && request.sort_target != SortTarget::Value as i32
 }
@@ -263,8 +264,8 @@ impl Selection {
         }
     }
 
-    /// Bytes of each record of `entries`. Only known for a part of a stream, and not if the response comes from the index
-    /// alone.
+    /// Returns the size of each entry's record. Available only for a chunk of a stream, and only if the response needs
+    /// values.
     pub(crate) fn lens(&self) -> &[u32] {
         self.lens.as_deref().unwrap_or_default()
     }

@@ -32,7 +32,7 @@ pub struct RangeMeasurement {
     pub bytes: usize,
 }
 
-/// See [`Reader::safe_compact_revision`].
+/// Maximum number of revisions that [`Reader::safe_compact_revision`] steps back.
 const RECREATED_MAX: i64 = 100;
 
 /// Reads the store. It is cheap to clone, and any thread can use it.
@@ -102,7 +102,7 @@ impl Reader {
         Ok(Some((selection.into_response(request, records)?, current)))
     }
 
-    /// The index, the revision of the request, the current revision, and a pin that keeps the records.
+    /// Returns the index, the resolved revision of the request, the current revision, and a pin that prevents pruning.
     fn pin_revision(&self, request: &RangeRequest) -> Result<(Tree, i64, i64, RevisionPin), Error> {
         let shared = self.core.shared.read();
         let revision = shared.resolve(request.revision)?;
@@ -195,7 +195,8 @@ impl Reader {
         Ok(Some((txn::read_only(&self.core, &snapshot, request)?, snapshot.current)))
     }
 
-    /// Bytes of the stored records that the response to a transaction would need if it ran now. Only compares read records.
+    /// Returns the total size of the stored records that the transaction's response would need if it ran now. Records
+    /// are read only to evaluate compares.
     ///
     /// # Errors
     /// [`Error::Records`].
@@ -346,7 +347,7 @@ impl Reader {
         Ok(recreated)
     }
 
-    /// Each change of one revision: its key, and whether it is a deletion.
+    /// Calls `visit` for each change in `revision`, with the key and whether the change is a deletion.
     fn visit_changed_keys(
         &self,
         revision: i64,

@@ -1,4 +1,4 @@
-//! The revision that names a record, and the record itself.
+//! Records, the revisions that identify them, and the trait for reading them from storage.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,15 +11,15 @@ use bytes::Bytes;
 /// `main`, and `sub` numbers them from 0 in execution order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision {
-    /// Revision of the store that this change made.
+    /// The store revision that this change created.
     pub main: i64,
     /// Position among the changes of that revision.
     pub sub: i64,
 }
 
 impl Revision {
-    /// The highest main revision at which a store is opened. A million writes per second would need 146,000 years to
-    /// reach it. There is as much space above it, so no revision and no counter of revisions can overflow.
+    /// The highest main revision that a store accepts when it is opened. A million writes per second would take 146,000
+    /// years to reach it. An `i64` has as much headroom again, so revisions and revision counters cannot overflow.
     pub const MAIN_MAX: i64 = 1 << 62;
     /// The highest `sub`, because the index stores 32 bits of it.
     pub const SUB_MAX: i64 = u32::MAX as i64;
@@ -72,7 +72,7 @@ pub type VisitPart<'a> = dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()> +
 
 /// Reads records that are not in the memory table any more.
 pub trait Records: Send + Sync {
-    /// The record of one change, or none.
+    /// Returns the record at `revision`, or `None` if there is none.
     ///
     /// # Errors
     /// [`RecordsError`] if the disk fails or a checksum does not match.
@@ -130,8 +130,8 @@ pub trait Records: Send + Sync {
         None
     }
 
-    /// Revisions that are further apart than this (at least 1) cost [`visit_sorted`](Self::visit_sorted) one look-up
-    /// each. Between closer revisions, it reads all records.
+    /// The largest gap between revisions that [`visit_sorted`](Self::visit_sorted) scans across, at least 1. Revisions
+    /// that are further apart cost one lookup each.
     fn scan_gap_max(&self) -> i64 {
         1
     }
@@ -147,10 +147,10 @@ pub trait Records: Send + Sync {
         visit: &mut dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), RecordsError>;
 
-    /// Passes every record to one of `parts`. There must be at least one. Each part gets pieces in any order, and the
-    /// records of a piece are in ascending order. The parts run on threads of their own.
+    /// Passes every record to one of `parts`, which must not be empty. Each part receives runs of records in any order,
+    /// but the records within a run are ascending. Each part may run on a separate thread.
     ///
-    /// A start uses this. An implementation should override it if several threads can read at the same time.
+    /// Used at startup. An implementation should override this method if it supports concurrent reads.
     ///
     /// # Errors
     /// [`RecordsError`] if the disk fails, a checksum does not match or a record is missing.

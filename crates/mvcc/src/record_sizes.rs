@@ -1,4 +1,4 @@
-//! The size of each stored record, from the index. With them, the layout of a snapshot is known without reading the store.
+//! Computes record sizes from the index, so that a snapshot can be laid out without reading the whole store.
 
 use std::ops::ControlFlow;
 
@@ -9,7 +9,7 @@ use crate::shared::Core;
 /// At most this many records are read from storage at a time.
 const BATCH: usize = crate::limit(4096, 2);
 
-/// A record without its bytes.
+/// The revision, kind and size of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordSize {
     /// The revision of the record.
@@ -46,7 +46,8 @@ pub(crate) fn from_index(core: &Core, through: Revision, count: usize) -> Option
     is_complete.then_some(sizes)
 }
 
-/// Takes the sizes that are 0 from storage. Returns false if a record is damaged, or has been removed in the meantime.
+/// Reads the sizes that are still unknown (0) from storage. Returns false if a record is corrupt or has since been
+/// removed.
 fn read_unknown(core: &Core, sizes: &mut [RecordSize]) -> bool {
     let mut unknown: Vec<_> = sizes.iter_mut().filter(|size| size.bytes == 0).collect();
     let revisions: Vec<_> = unknown.iter().map(|size| size.revision).collect();

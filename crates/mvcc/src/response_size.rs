@@ -1,7 +1,7 @@
-//! Measures the response to a transaction without running it.
+//! Estimates the size of a transaction's response without running the transaction.
 //!
-//! Only the branch that would run counts, and a key that it has deleted or replaced counts no more. Values that the
-//! transaction puts are left out, so the result is never too high.
+//! Only the branch that would run is measured, and keys are excluded once the branch has deleted or overwritten them.
+//! Values written by the transaction are excluded too, so the estimate is a lower bound.
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{RangeRequest, TxnRequest};

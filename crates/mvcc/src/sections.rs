@@ -1,11 +1,11 @@
-//! Checksums of sections of revisions, so that the hash of a compaction reads only sections that have changed.
+//! Caches checksums for sections (ranges of revisions), so that hashing a compaction rereads only the sections that
+//! changed.
 //!
-//! The checksum of two runs of bytes follows from their own checksums and the length of the second one. A compaction
-//! hashes the records after the previous compaction, and of the older ones those that are still the newest of their
-//! keys. So the hashed records of a section only get fewer from one compaction to the next. If their number is the same,
-//! they are the same.
+//! The CRC of two concatenated byte strings can be computed from their CRCs and the length of the second. A compaction
+//! hashes all records since the previous compaction, plus each older record that is still the newest of its key. The
+//! set of hashed records in a section can therefore only shrink. If the count is unchanged, so is the set.
 //!
-//! The sections are in memory only. The first compaction after a start reads all records.
+//! Sections are not persisted, so the first compaction after a restart reads all records.
 
 use crate::limit;
 use crate::record::Revision;
@@ -17,7 +17,7 @@ const POLYNOMIAL: u32 = 0x82F6_3B78;
 /// The polynomial 1.
 const ONE: u32 = 1 << 31;
 
-/// The hashed records from the end of the section before it up to `last`.
+/// A summary of the hashed records after the previous section, up to and including `last`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Section {
     pub(crate) last: Revision,
@@ -36,7 +36,7 @@ impl Sections {
         &self.0[..self.0.partition_point(|section| section.last.main <= main)]
     }
 
-    /// Appends a record, as the pieces that are hashed for it.
+    /// Appends a record. `pieces` are the byte strings to hash for it.
     pub(crate) fn push_record(&mut self, revision: Revision, pieces: [&[u8]; 2]) {
         if self.0.last().is_none_or(|section| section.bytes >= SECTION_BYTES) {
             self.0.push(Section { last: revision, records: 0, bytes: 0, crc: 0 });
@@ -67,13 +67,13 @@ impl Sections {
         }
     }
 
-    /// The checksum of bytes with the checksum `before`, followed by all sections.
+    /// Extends the checksum `before` with the contents of all sections.
     pub(crate) fn crc_after(&self, before: u32) -> u32 {
         self.0.iter().fold(before, combine_crc)
     }
 }
 
-/// As `crc32c_combine`, which takes a hundred times as long.
+/// Equivalent to `crc32c_combine`, but about a hundred times faster.
 fn combine_crc(crc: u32, section: &Section) -> u32 {
     // Each byte that follows multiplies the checksum by x to the power of 8.
     let mut crc = crc;

@@ -120,7 +120,8 @@ impl Core {
         }
     }
 
-    /// The records of revisions, in order. The caller got them from the index, and still holds the same lock.
+    /// Returns the records at `revisions`, in order. The caller must have obtained the revisions from the index under
+    /// the guard `shared`.
     pub(crate) fn fetch_locked(
         &self,
         shared: RwLockReadGuard<'_, Shared>,

@@ -59,7 +59,7 @@ pub struct Attachment {
 pub enum ResponseMode {
     /// The full response.
     Full,
-    /// No previous values and no responses of a transaction, so that no old records are read for them.
+    /// Omits previous values and the per-operation responses of a transaction, which avoids reading old records.
     Minimal,
 }
 
@@ -319,11 +319,11 @@ impl Store {
         events
     }
 
-    /// Called when storage has every record up to `upto`, including it. Takes these records out of the memory table.
+    /// Evicts the records up to and including `upto` from the memory table. Call this once they are in storage.
     /// Dropping the result frees them.
     ///
     /// # Panics
-    /// If [`Store::take_changes`] has not returned them before.
+    /// If [`Store::take_changes`] has not yet returned those records.
     pub fn evict_flushed(&mut self, upto: Revision) -> FlushedRecords {
         assert!(upto < self.changes_cursor, "only what was taken can have been flushed");
         let memory = &mut self.core.shared.write().memory;
@@ -447,7 +447,7 @@ impl IndexLoader {
     }
 }
 
-/// Collects the records that `read` finds, with a thread for each part of the index.
+/// Loads the records that `read` yields into one `IndexLoader` per scan thread.
 fn scan(
     read: impl FnOnce(&mut [&mut VisitPart<'_>]) -> Result<(), RecordsError>,
 ) -> Result<[IndexLoader; SCAN_THREADS], Error> {

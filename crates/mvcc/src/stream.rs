@@ -21,13 +21,13 @@ use crate::shared::{Core, resolve};
 pub const FIRST_CHUNK_KEYS: i64 = 10;
 /// A chunk that gets too large ends at a multiple of this many keys.
 const BATCH: usize = limit(64, 2);
-/// A chunk has at most this size and one more record, even if the requested size is larger.
+/// Hard limit on the size of a chunk, regardless of the requested size. A chunk may exceed it by one record.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 /// One message of a [`RangeStream`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Chunk {
-    /// Space for the beginning of the message, and then the keys: encoded fields `kvs` of `RangeResponse`.
+    /// Reserved space for the message prefix, followed by the encoded `kvs` fields of `RangeResponse`.
     pub kvs: BytesMut,
     /// Number of keys.
     pub keys: usize,
@@ -40,7 +40,7 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// Space after the keys, so that they are not moved when the last fields are added.
+    /// Spare capacity after the keys, so that appending the final fields does not reallocate.
     const TAIL: usize = 16;
 
     fn with_prefix(prefix: usize, bytes: usize) -> Self {
@@ -165,7 +165,7 @@ impl RangeStream {
         self.copy_into_chunk(&revisions[..keys], &selection.lens()[..keys], prefix)
     }
 
-    /// Reads records of these lengths, and copies each one once.
+    /// Reads the records at `revisions`, whose sizes are `lens`, directly into a new chunk. Also returns the last key.
     fn copy_into_chunk(
         &self,
         revisions: &[Revision],
@@ -193,7 +193,7 @@ impl RangeStream {
         Ok((chunk, last))
     }
 
-    /// Sets the limit of the next chunk by the size of this one.
+    /// Adjusts the key limit of the next chunk, given the size of the previous chunk in bytes.
     fn adjust_limit(&mut self, bytes: usize) {
         let limit = self.request.limit;
         let limit = match bytes {

@@ -25,10 +25,10 @@ use crate::range::{self, Selection};
 use crate::record::Revision;
 use crate::shared::{Core, Snapshot};
 
-/// A transaction that visits more keys is not small, because each key may need a disk read.
+/// Maximum number of keys that a small transaction may visit. Each key may need a disk read.
 const SMALL_KEYS_MAX: usize = crate::limit(16, 4);
 
-/// The operations that run, after all compares, also those of nested transactions.
+/// The operations selected by a transaction's compares, with nested transactions resolved as well.
 #[derive(Debug)]
 pub(crate) struct Branch<'a> {
     pub(crate) succeeded: bool,
@@ -45,7 +45,7 @@ pub(crate) enum Op<'a> {
     Empty,
 }
 
-/// The response to an operation, before its records are read. `revision` is that of its header.
+/// The result of an operation, before its records are read. `revision` goes into the response header.
 #[derive(Debug)]
 pub(crate) enum OpResult<'a> {
     Range { request: &'a RangeRequest, keys: PendingRange, revision: i64 },
@@ -290,7 +290,7 @@ fn nested(op_response: RawTxnResponse) -> Result<RawResponseOp, Error> {
     }))
 }
 
-/// The header of the response to an operation has only a revision.
+/// Returns the header for an operation's response, in which only the revision is set.
 #[expect(clippy::unnecessary_wraps, reason = "the field is optional")]
 fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })

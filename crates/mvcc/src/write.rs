@@ -1,6 +1,6 @@
-//! Carries out writes: changes the index, makes records and attaches leases.
+//! Executes writes: updates the index, creates records and attaches keys to leases.
 //!
-//! This uses memory only. The caller reads old records before and passes them in.
+//! This module does no I/O. The caller prefetches any previous records and passes them in.
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
@@ -30,7 +30,7 @@ pub(crate) struct WriteTxn<'a> {
     pub(crate) tree: &'a mut Tree,
     pub(crate) leases: &'a mut dyn Leases,
     pub(crate) previous: PreviousRecords,
-    /// The revision before it.
+    /// The store's revision before this transaction.
     pub(crate) base_revision: i64,
     /// The records made so far, in order.
     pub(crate) changes: Vec<(Revision, Record)>,
@@ -43,7 +43,7 @@ impl PreviousRecord {
     }
 }
 
-/// Reads the records whose values or leases the puts keep.
+/// Reads the previous records of the puts that set `ignore_value` or `ignore_lease`.
 pub(crate) fn prefetch<'a>(
     core: &Core,
     tree: &Tree,

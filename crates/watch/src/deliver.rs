@@ -1,4 +1,4 @@
-//! Gives the events of one revision to the watchers of their keys.
+//! Delivers the events of one revision to the matching watchers.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub(super) const PREV_KV_READS_MAX: usize = 1000;
 #[derive(Debug, Default)]
 pub(super) struct Recipients {
     recipients: Vec<Recipient>,
-    /// Whether any of them has a guard.
+    /// Whether any recipient has a per-event permission check.
     are_guarded: bool,
 }
 
@@ -31,7 +31,7 @@ struct Recipient {
     more: Vec<usize>,
 }
 
-/// The last list of events. The next watcher uses it too if it gets the same events.
+/// The most recently encoded event list, reused if the next watcher receives the same events.
 struct LastEvents {
     prev_kv: bool,
     first: usize,

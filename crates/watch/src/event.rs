@@ -9,7 +9,7 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::EventStore;
 
-// Field numbers of mvccpb, as the tag bytes they make.
+// Protobuf tag bytes of the mvccpb fields.
 const KV_KEY: u8 = 1 << 3 | 2;
 const KV_CREATE_REVISION: u8 = 2 << 3;
 const KV_MOD_REVISION: u8 = 3 << 3;
@@ -26,7 +26,7 @@ pub(super) struct Event<'a> {
     record: &'a Record,
     without_prev: Option<Bytes>,
     with_prev: Option<Bytes>,
-    /// A watcher needs the previous value, see [`Self::read_previous`].
+    /// Whether a watcher needs the previous value. See [`Self::read_previous`].
     pub(super) needs_previous: bool,
 }
 
@@ -144,7 +144,7 @@ pub(super) const fn field_len(event: &Bytes) -> usize {
     1 + varint_len(event.len()) + event.len()
 }
 
-/// Writes the bytes that come before an event in a `WatchResponse`.
+/// Writes the tag and length prefix of an event field in a `WatchResponse`.
 pub(super) fn put_field_header(event: &Bytes, out: &mut impl BufMut) {
     out.put_u8(RESPONSE_EVENTS);
     encode_varint(event.len() as u64, out);

@@ -5,20 +5,20 @@ use std::fmt;
 /// The result of rechecking one watcher's permissions.
 #[derive(Debug)]
 pub enum Access {
-    /// Its user may read all its keys.
+    /// The user may read every key that the watcher covers.
     Full,
     /// Each event is checked on delivery. The first forbidden event cancels the watcher, which receives no events of
     /// that revision.
     Guarded(PermissionCheck),
-    /// It is canceled at once, with this reason.
+    /// The watcher is canceled immediately, with this reason.
     Canceled(String),
-    /// Its stream is closed.
+    /// The watcher's stream is closed.
     Closed,
 }
 
 type DenyFn = dyn Fn(&[u8]) -> Option<String> + Send + Sync;
 
-/// Returns the reason if the watcher's user may not read a key. Runs under the hub's lock.
+/// Checks a key, and returns the reason for denial if the watcher's user may not read it. Runs under the hub's lock.
 pub struct PermissionCheck(pub Box<DenyFn>);
 
 impl fmt::Debug for PermissionCheck {

@@ -13,7 +13,7 @@ pub(super) enum Span {
 }
 
 impl Span {
-    /// The key and the range end, as a request has them.
+    /// Returns the key and the range end in the form that a request uses.
     pub(super) fn as_requested(&self) -> (Bytes, Bytes) {
         match self {
             Self::Key(key) => (key.clone(), Bytes::new()),

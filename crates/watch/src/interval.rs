@@ -15,7 +15,7 @@ pub(super) struct Interval {
     pub(super) end: Option<Bytes>,
 }
 
-/// Ranges with their items.
+/// A map from key ranges to lists of items.
 #[derive(Debug)]
 pub(super) struct IntervalTree<T> {
     nodes: Vec<Node<T>>,

@@ -48,7 +48,7 @@ pub struct Limits {
 pub struct WakeList(Vec<(usize, Waker)>);
 
 impl WakeList {
-    /// Wakes all tasks on this thread.
+    /// Wakes all tasks directly from the calling thread.
     pub fn wake_all(self) {
         self.0.into_iter().for_each(|(_, waker)| waker.wake());
     }
@@ -94,7 +94,7 @@ pub(super) enum Item {
         fragment: bool,
         events: Events,
     },
-    /// One message with many bytes of events, and the revision of its header.
+    /// A large response whose events are in the spill buffer, and the revision for its header.
     Spillable(i64, Box<SpillableResponse>),
 }
 
@@ -129,7 +129,7 @@ struct State {
     events: usize,
     events_taken: u64,
     closed: bool,
-    /// Whether watchers of this stream wait in the hub for capacity.
+    /// Whether any of the stream's watchers is parked until capacity becomes available.
     capacity_wanted: bool,
     reader: Option<Waker>,
     requester: Option<Waker>,
@@ -147,7 +147,7 @@ pub(super) struct EventCounts {
 pub(super) struct Drained {
     /// False if the stream is closed and fully drained.
     pub(super) open: bool,
-    /// Whether watchers wait in the hub for the new capacity.
+    /// Whether capacity became available for parked watchers.
     pub(super) capacity_freed: bool,
 }
 
@@ -165,9 +165,9 @@ impl Outbox {
         self.put(&mut self.state.lock(), item, wakes);
     }
 
-    /// Queues the response to a creation or a cancellation ahead of the events in the reserve. Go's client creates its
-    /// watchers one after the other, and would otherwise wait for the history of each. Events of the watcher `canceled`
-    /// that would come after the response are dropped.
+    /// Queues a create or cancel response ahead of the events that use the reserve. The Go client creates its watchers
+    /// sequentially, and would otherwise wait for each watcher's backlog. Events for the watcher `canceled` that would
+    /// follow the response are dropped.
     pub(super) fn push_ahead(&self, item: Item, canceled: Option<i64>, wakes: &mut WakeList) {
         let mut state = self.state.lock();
         let position = state.position_ahead_of_reserve();
@@ -220,7 +220,7 @@ impl Outbox {
         full
     }
 
-    /// Bytes that one round of the catch-up may add.
+    /// Returns the number of bytes that one catch-up round may queue.
     pub(super) fn capacity(&self) -> usize {
         self.catch_up_capacity(&self.state.lock())
     }
@@ -231,7 +231,7 @@ impl Outbox {
         state.has_overflowed && self.has_reserve(&state)
     }
 
-    /// The revision of the next response, if it has events and later ones wait in the reserve.
+    /// Returns the revision of the next response if it carries events and the queue extends into the reserve.
     pub(super) fn lagging_revision(&self) -> Option<i64> {
         let state = self.state.lock();
         match state.queue.front().filter(|_| state.ends_in_reserve())? {
@@ -390,8 +390,8 @@ impl Outbox {
 }
 
 impl State {
-    /// The earliest position after which all items are in the reserve, and are events or progress of single watchers.
-    /// It is never between the fragments of a response.
+    /// Returns the earliest queue position after which every item uses the reserve and belongs to a single watcher. The
+    /// position never separates the fragments of a response.
     fn position_ahead_of_reserve(&self) -> usize {
         let mut position = self.queue.len();
         let mut bytes = 0;
@@ -407,7 +407,7 @@ impl State {
         position
     }
 
-    /// Whether the last response is wholly above the limit.
+    /// Whether the last queued item lies entirely in the reserve.
     fn ends_in_reserve(&self) -> bool {
         self.queue.back().is_some_and(|item| item.cost() <= self.reserved)
     }
@@ -449,7 +449,7 @@ impl Events {
 }
 
 impl Item {
-    /// Bytes of the limit that this item uses.
+    /// Returns the number of bytes that this item counts against the outbox limit.
     fn cost(&self) -> usize {
         ITEM_BYTES
             + self.events() * EVENT_BYTES

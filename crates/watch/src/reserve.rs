@@ -7,7 +7,7 @@
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// An outbox gets no more of the reserve if this many responses were queued since its client last read one.
+/// An outbox cannot use more of the reserve once this many responses have been queued since its client last read one.
 const RESPONSES_MAX: usize = 128;
 
 #[derive(Debug, Default)]

@@ -24,7 +24,7 @@ use rustc_hash::{FxHashMap, FxHasher};
 
 use crate::event::{field_len, put_field_header};
 
-/// A response up to this size stays in its outbox, for any number of streams.
+/// Responses up to this size always stay in their outbox, regardless of the number of streams.
 const SMALL_BYTES: usize = 16 << 10;
 
 /// Storage for responses that do not fit in memory. Its methods may block.
@@ -49,7 +49,7 @@ pub trait SpilledBytes: Debug + Send + Sync {
     fn read(&self, at: usize, max_len: usize) -> io::Result<Bytes>;
 }
 
-/// The limits of the large responses of all streams, in bytes.
+/// Memory limits for large responses across all streams, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct SpillLimits {
     /// A response counts as large if it exceeds this value divided by the number of streams.
@@ -64,7 +64,7 @@ pub(super) struct SpillBuffer {
     limits: SpillLimits,
     store: Box<dyn SpillStore>,
     entries: Arc<Mutex<Entries>>,
-    /// Whether it has grown beyond its budget since [`Self::spill_excess`].
+    /// Whether the buffer has exceeded its budget since the last [`Self::spill_excess`].
     needs_spill: AtomicBool,
 }
 
@@ -113,7 +113,7 @@ impl SpillBuffer {
         Self { limits, store, entries: Arc::default(), needs_spill: AtomicBool::new(false) }
     }
 
-    /// Whether a response of this size belongs here.
+    /// Whether a response of this size is large enough for the spill buffer.
     pub(super) fn accepts(self: &Arc<Self>, bytes: usize) -> bool {
         bytes > SMALL_BYTES && bytes > self.limits.outboxes / Arc::strong_count(self)
     }
@@ -155,7 +155,8 @@ impl SpillBuffer {
         while let Some((number, entry)) = self.oldest_in_excess(newest) {
             if let Some(handle) = entry.handle.upgrade() {
                 let written = self.store.write(entry.length, &|range| entry.copy(range));
-                // Closing its stream would free nothing, because the client would ask for the same events again.
+                // On failure, keep the response in memory. Closing its stream would free nothing, because the client
+                // would request the same events again.
                 let Ok(written) = written else { return };
                 handle.spilled.get_or_init(|| written);
             }

@@ -9,7 +9,7 @@ use super::index::Span;
 use super::outbox::Outbox;
 use super::slab::Id;
 
-/// A watch as its stream created it.
+/// The hub's state for one watch.
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub(super) stream: Id,
@@ -73,7 +73,8 @@ pub(super) enum State {
     Parked(Cursor),
     /// The watcher is part of the current catch-up round.
     Reading(Cursor),
-    /// It was canceled because its next revision is compacted. Its id stays in use until its client cancels it too.
+    /// The watcher was canceled because its next revision is compacted. Its id stays reserved until the client also
+    /// cancels it.
     Compacted,
 }
 

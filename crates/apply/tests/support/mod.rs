@@ -39,7 +39,7 @@ impl Records for NoRecords {
     }
 }
 
-/// A new member.
+/// A test member that starts with an empty store.
 pub(crate) struct Member {
     pub(crate) applier: Applier,
     pub(crate) state: ReplicatedState,

@@ -1,13 +1,15 @@
-//! Replaces a leader whose process has ended, without waiting for the election timeout.
+//! Replaces a leader whose process has exited, without waiting for the election timeout.
 //!
 //! ```text
 //! report_down(leader) ──> forget the leader ──> pre-vote ──> the best candidate gets a quorum ──> election
 //! ```
-//! A follower that still hears the leader ignores pre-votes. So a wrong belief of a minority changes no term.
+//! A follower that still hears from the leader ignores pre-votes, so a false report on a minority of members cannot
+//! raise the term.
 //!
-//! All followers begin at the same time. To avoid a split vote, each one supports only a candidate that is better than
-//! itself, and then gives up its own pre-vote. The better candidate has the longer log, or else the lower id. Unless
-//! the vote is split, no step needs a timer, so this works at any distance. After one election timeout, only raft's usual rules apply.
+//! All followers start their pre-votes at the same time. To avoid a split vote, each supports only a candidate that is
+//! better than itself, and then abandons its own pre-vote. The better candidate has the longer log, with ties going to
+//! the lower id. Unless the vote is split, no step depends on a timer, so this works at any network latency. After one
+//! election timeout, only raft's normal rules apply.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +24,7 @@ use super::Node;
 /// period.
 const DOWN_REPORT_TTL: Duration = Duration::from_millis(300);
 
-/// At least one whole heartbeat interval.
+/// Number of ticks for which a rival candidate is ignored. Two ticks span at least one full heartbeat interval.
 const IGNORE_RIVAL_TICKS: usize = 2;
 
 /// The members that are down, and the search for a new leader.
@@ -53,7 +55,8 @@ impl Node {
         }
         self.failover.down.insert(peer, self.now);
         if !self.is_quorum_without(0) {
-            // A proxy between all members may be restarting. The leader's next heartbeat shows that.
+            // Too few voters appear to be up. A proxy between all members may be restarting, in which case the leader's
+            // heartbeats will resume.
             self.failover.search = None;
             return;
         }
@@ -96,7 +99,7 @@ impl Node {
         if failover.ticks.is_none() {
             failover.search = None;
         }
-        // A request may be lost, or a member of etcd may have ignored it.
+        // Retry on every tick, because a pre-vote request may have been lost, or ignored by an etcd member.
         self.search_leader();
     }
 
@@ -161,7 +164,7 @@ impl Node {
         }
     }
 
-    /// Returns the search in progress, after ending it if a leader is known.
+    /// Returns the leader search in progress, if any. Ends the search if a leader is known.
     fn search(&mut self) -> Option<LeaderSearch> {
         if self.leader() != raft::INVALID_ID {
             self.failover.search = None;

@@ -15,9 +15,9 @@ use raft::{ProgressState, ProgressTracker};
 
 use super::Node;
 
-/// After losses, the window still holds this many messages of the maximum size.
+/// Minimum window after losses, in messages of the maximum size.
 const MESSAGES_AFTER_LOSS: usize = 2;
-/// A response widens a narrowed window by the acknowledged bytes divided by this.
+/// Each acknowledgement regrows a shrunken window by the acknowledged bytes divided by this value.
 const WINDOW_RECOVERY_DIVISOR: usize = 4;
 
 /// Limits on the messages in flight to one follower.
@@ -122,7 +122,8 @@ impl Flow {
                 }
                 true
             }
-            // During a probe there is only one message, and the window is empty after it.
+            // A follower that is not replicating has at most one probe in flight, so count all unacknowledged bytes as
+            // lost.
             Some(follower) => {
                 in_flight.acknowledge(follower.matched);
                 in_flight.lost_bytes += in_flight.bytes;
@@ -141,7 +142,7 @@ impl Flow {
         self.followers.get(&follower).is_some_and(|in_flight| in_flight.is_closed)
     }
 
-    /// Called when this member is not the leader any more.
+    /// Resets all windows. Called when the local member is no longer the leader.
     pub(crate) fn clear(&mut self, progress: &mut ProgressTracker) {
         for id in std::mem::take(&mut self.followers).into_keys() {
             if let Some(follower) = progress.get_mut(id) {
@@ -152,7 +153,7 @@ impl Flow {
 }
 
 impl InFlight {
-    /// The bytes that take up the window.
+    /// Returns the bytes that count against the window: those in flight, plus recently lost ones.
     fn counted_bytes(&mut self, limits: FlowLimits) -> usize {
         let least = MESSAGES_AFTER_LOSS.saturating_mul(limits.message_bytes.max(1) as usize);
         self.lost_bytes = self.lost_bytes.min(limits.bytes.saturating_sub(least));
@@ -242,7 +243,7 @@ impl Node {
             message.commit = self.commit();
             self.raw.raft.msgs.push(message);
         } else if let Some(progress) = self.raw.raft.mut_prs().get_mut(peer) {
-            // The log does not have this entry any more. A probe of raft-rs finds out what the follower needs.
+            // The entry is no longer in the log. Let raft-rs probe the follower to find out what it needs.
             progress.become_probe();
         }
     }

@@ -1,14 +1,14 @@
 //! Binds forwarded proposals to one term, so that their sender can tell when they are lost.
 //!
 //! ```text
-//! follower ── MsgProp: term, start of the sender, number ──> leader of this term: appends it, once
-//!                                                        └─> any other member: drops it
+//! follower ── MsgProp: term, boot id, sequence number ──> leader of this term: appends it, once
+//!                                                     └─> any other member: drops it
 //! ```
-//! Such a proposal can be in the log only with that term, and only once. So it can never be committed if an entry of a
-//! later term is applied before it. The sender may then propose it again.
+//! A bound proposal can enter the log at most once, and only in its term. Once an entry of a later term has been
+//! applied, a proposal that is still missing can never be committed. The sender may then safely propose it again.
 //!
-//! A member of etcd passes proposals on to other leaders, and panics if one of them has a term. So a proposal gets a term
-//! only if the leader of that term has said in a heartbeat that it follows these rules.
+//! An etcd member forwards proposals to other leaders, and panics if one carries a term. A proposal is therefore bound
+//! only if the leader of that term has announced support in a heartbeat.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -47,7 +47,7 @@ pub enum Proposed {
 /// Forwarding state, for both the follower and the leader role.
 #[derive(Debug, Default)]
 pub(crate) struct Forwarded {
-    /// The last term whose leader binds proposals, and the number of the last message to it.
+    /// The latest term whose leader supports binding, and the sequence number of the last message sent to that leader.
     last: (u64, u64),
     /// The term of `senders`.
     term: u64,
@@ -122,7 +122,7 @@ impl Node {
         self.raw.raft.msgs.push(message);
     }
 
-    /// The leader of `term` has said that it binds proposals.
+    /// Records that the leader of `term` has announced support for bound proposals.
     pub(super) fn enable_binding(&mut self, term: u64) {
         if self.config.fast_failover && term > self.forwarded.last.0 {
             self.forwarded.last = (term, 0);

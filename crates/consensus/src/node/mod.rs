@@ -50,15 +50,15 @@ pub(crate) struct UnsyncedAppend {
     pub(crate) number: u64,
     /// raft-rs's number of the `Ready` that this append belongs to.
     pub(crate) ready: u64,
-    /// Its commit index.
+    /// The commit index that this append writes.
     pub(crate) commit: u64,
-    /// The last index of the log with this append.
+    /// The last index of the raft log, including this append.
     pub(crate) last_index: u64,
     pub(crate) since: Duration,
     /// The append contains a new term, a vote or a snapshot. Responses to peers are held until it is on disk.
     pub(crate) blocks_messages: bool,
     pub(crate) has_entries: bool,
-    /// Its entries replace entries of earlier appends.
+    /// Whether this append overwrites entries of earlier appends.
     pub(crate) replaces: bool,
     pub(crate) snapshot: Option<SnapshotMark>,
 }
@@ -75,7 +75,7 @@ pub(crate) struct Acknowledgement {
     index: u64,
 }
 
-/// The acknowledgement in a message, if it is one.
+/// Returns the acknowledgement that `message` carries, if it is a successful append response.
 pub(crate) fn acknowledgement(message: &eraftpb::Message) -> Option<Acknowledgement> {
     let eraftpb::Message { to, term, index, .. } = *message;
     let is_one =
@@ -102,7 +102,7 @@ pub struct Node {
     /// Term and vote of the last append that was returned.
     pub(crate) appended_term_vote: (u64, u64),
     pub(crate) unsynced: VecDeque<UnsyncedAppend>,
-    /// Number of the last append that was returned.
+    /// Sequence number of the last append handed to the caller.
     pub(crate) appends: u64,
     /// raft-rs's number of the last `Ready`.
     pub(crate) last_ready: u64,
@@ -113,7 +113,7 @@ pub struct Node {
     pub(crate) removed_leader: Option<Leadership>,
     /// The last acknowledgement that was sent, or waits for the disk.
     pub(crate) acknowledged: Option<Acknowledgement>,
-    /// Messages that wait until the append of this number is on disk.
+    /// Outgoing messages, each with the number of the append that must reach the disk before it is sent.
     pub(crate) held_messages: VecDeque<(u64, eraftpb::Message)>,
     /// A snapshot whose WAL record is on disk. The next [`Self::advance`] returns it.
     pub(crate) installed: Option<SnapshotMark>,
@@ -125,7 +125,7 @@ pub struct Node {
     failover: Failover,
     forwarded: Forwarded,
     preference: Preference,
-    /// The ticks that a candidate still allows for the syncs of its voters.
+    /// Remaining ticks for which a candidate pauses its election timeout to allow for its voters' fsyncs.
     vote_sync_ticks: usize,
     /// The entries retained for each follower that is receiving a snapshot.
     pub(crate) snapshot_holds: BTreeMap<u64, SnapshotHold>,
@@ -234,14 +234,15 @@ impl Node {
         if self.check_stalled() {
             self.tick_stalled_leader();
         } else if is_election_paused {
-            // The election timeout does not run.
+            // This tick does not count towards the election timeout.
         } else if self.is_leader()
             || self.may_campaign() && !self.defers_campaign()
             || !self.campaign_is_due()
         {
             self.raw.tick();
         } else {
-            // Raft ignores requests for votes until it has counted an election timeout without its leader.
+            // Advance the timer without campaigning. Raft ignores vote requests until an election timeout has passed
+            // without a message from the leader.
             self.raw.raft.election_elapsed += 1;
         }
         self.after_step();
@@ -278,7 +279,8 @@ impl Node {
             Type::MsgTimeoutNow => {
                 self.preference.predecessor = Leadership { leader: from, term: message.term }
             }
-            // The last vote would make this member the leader at once.
+            // Drop votes while the local member may not campaign, because the deciding vote would make it leader
+            // immediately.
             Type::MsgVoteResp | Type::MsgPreVoteResp if !self.may_campaign() => return Ok(()),
             Type::MsgPreVoteResp => self.accept_stale_rejection(&mut message),
             Type::MsgVote => self.reject_stale_candidate(&message),
@@ -438,12 +440,14 @@ impl Node {
         Some(id)
     }
 
-    /// Applies a committed membership change, and returns the new members. A leader that is no voter any more becomes a
-    /// follower, and tells the other members that its removal is committed. So its process should run until one of them
-    /// has the message. Its followers have no leader from then on.
+    /// Applies a committed membership change, and returns the new membership.
+    ///
+    /// A leader that is no longer a voter steps down and tells the other members that its removal is committed. Its
+    /// process should keep running until one of them has received that message. Followers that apply the removal forget
+    /// their leader.
     ///
     /// # Errors
-    /// raft-rs refuses a change that is impossible in the present configuration.
+    /// If raft-rs rejects the change as invalid in the current configuration.
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> Result<raftpb::ConfState, Error> {
         if let Some(change) = change.for_raft() {
             let state = self.raw.apply_conf_change(&change)?;
@@ -508,8 +512,8 @@ impl Node {
         peers
     }
 
-    /// Whether this member leads a cluster without other members or learners, and has committed an entry of its own
-    /// term. Then no other member can have acknowledged a write, and the state here is complete.
+    /// Whether the local member leads a cluster without other voters or learners, and has committed an entry in its
+    /// term. If so, no other member can have acknowledged a write, so the local state is complete.
     pub fn is_sole_leader(&self) -> bool {
         self.is_leader() && self.is_alone() && self.committed_in_term()
     }
@@ -558,7 +562,7 @@ impl Node {
     pub fn unapplied(&self) -> impl Iterator<Item = Bytes> + use<> {
         let log = &self.raw.raft.raft_log;
         let entries = log.entries(log.applied() + 1, None, raft::GetEntriesContext::empty(false));
-        // They are missing only while a snapshot is being installed.
+        // The entries are unavailable only while a snapshot is being installed.
         let entries = entries.unwrap_or_default().into_iter();
         let requests =
             entries.filter(|entry| entry.get_entry_type() == eraftpb::EntryType::EntryNormal);
@@ -575,7 +579,7 @@ impl Node {
         role(self.raw.raft.state)
     }
 
-    /// Whether a received snapshot has not replaced the store yet.
+    /// Whether a snapshot has been received but has not yet replaced the store.
     pub fn is_installing(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         log.first_index() > log.applied() + 1

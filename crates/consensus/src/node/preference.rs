@@ -18,12 +18,12 @@ const COOLDOWN_ELECTION_TIMEOUTS: usize = 60;
 pub(crate) struct Preference {
     /// The other members that avoid the leadership.
     avoiding: BTreeSet<u64>,
-    /// The willing members that have answered a heartbeat since the last tick. A transfer to a silent one would stop
-    /// proposals for an election timeout.
+    /// The members that do not avoid leadership and have responded to a heartbeat since the last tick. A transfer to an
+    /// unresponsive member would block proposals for an election timeout.
     responded: Vec<u64>,
     /// Ticks since this member became leader.
     ticks_as_leader: usize,
-    /// Further ticks before the next transfer.
+    /// Remaining ticks before the next transfer attempt.
     backoff_ticks: usize,
     /// The commit index at the last tick.
     commit: u64,
@@ -45,7 +45,8 @@ impl Node {
         }
     }
 
-    /// The active voters that could lead, the best one first: willing, and with the most entries.
+    /// Returns the other active voters, best successor first. Members that do not avoid leadership come first, ordered
+    /// by how much of the log they have.
     pub(super) fn successors(&self) -> Vec<PeerProgress> {
         let mut others = self.peers();
         others.retain(|peer| peer.id != self.config.id && !peer.is_learner && peer.recent_active);
@@ -54,8 +55,8 @@ impl Node {
         others
     }
 
-    /// The member to which this leader should transfer: `chosen`, unless it avoids the leadership and another voter does
-    /// not. `is_connected` tells which members could be reached.
+    /// Returns the target for a leadership transfer. This is `chosen`, unless `chosen` avoids leadership and another
+    /// connected voter does not. `is_connected` tells whether a member is reachable.
     pub fn successor(&self, chosen: u64, is_connected: impl Fn(u64) -> bool) -> u64 {
         let fits = |peer: &PeerProgress| {
             peer.id != self.config.id

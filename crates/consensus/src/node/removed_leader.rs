@@ -1,18 +1,20 @@
-//! The behaviour of a leader that was removed from its cluster.
+//! Handles a leader that has been removed from its cluster.
 //!
-//! It stops leading when it applies its removal. The others may not know yet that the removal is committed: the one
-//! message that says so can be lost. As long as they do not know, they count the removed member's vote, and a survivor
-//! of two could never elect itself. So the removed member sends them the commit index with each tick, until its process
-//! ends or another member is the leader. It sends this only to members that have all committed entries. Any other
-//! member would treat it as the leader, refuse its vote to the others, and never get the entries that it lacks.
+//! The leader steps down when it applies its removal. The other members may not know that the removal is committed,
+//! because the message that says so can be lost. Until they know, they still count the removed member as a voter, and
+//! the survivor of a two-member cluster could never elect itself.
 //!
-//! A follower that applies the removal of its leader has no leader from then on, and does not wait for an election
-//! timeout to find out. Its clients' proposals wait for the next leader; raft-rs would send them to the removed leader,
-//! which drops them.
+//! The removed member therefore resends the commit index on every tick, until its process exits or another member
+//! becomes leader. It sends only to members that have all committed entries. Any other member would treat it as the
+//! leader, reject other candidates, and never receive its missing entries.
 //!
-//! A removed leader that restarts before its store has the removal no longer knows the term that it led, so it cannot
-//! send these messages. It still answers vote requests, and its refusals carry the commit index as well, see
-//! [`crate::message`]. A refused pre-vote counts even if the removed member has an older term.
+//! A follower that applies its leader's removal forgets that leader immediately, without waiting for an election
+//! timeout. Its clients' proposals then wait for the next leader. Otherwise raft-rs would forward them to the removed
+//! leader, which drops them.
+//!
+//! A removed leader that restarts before the removal reaches its store no longer knows the term in which it led, so it
+//! cannot send these messages. It still responds to vote requests, and its rejections also carry the commit index; see
+//! [`crate::message`]. A pre-vote rejection is accepted even if the removed member has an older term.
 
 use raft::eraftpb::{Message, MessageType};
 

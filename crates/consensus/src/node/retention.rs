@@ -9,19 +9,19 @@ use crate::CATCH_UP_ENTRIES;
 use crate::log::RetainedEntries;
 use crate::spill::Spill;
 
-/// After a snapshot has arrived, the entries after it are kept for at least this long, because the peer needs time to
-/// install it. As in etcd.
+/// Minimum time for which the entries after a snapshot are retained once the peer has received it, because the peer
+/// needs time to install it. Same as in etcd.
 const HOLD_AFTER_SNAPSHOT: Duration = Duration::from_secs(30);
 
 /// Maximum size of the entries kept in memory for a follower that is receiving a snapshot. Older entries move to the
 /// [`Spill`]. If spilling fails, the follower needs another snapshot, for which the limit doubles.
 const HOLD_BYTES: usize = 512 << 20;
-/// The limit does not grow above this.
+/// Upper bound for the doubling of `HOLD_BYTES`.
 const HOLD_BYTES_MAX: usize = 2 << 30;
 /// Maximum number and size of the entries that a leader retains because they are not in the database file yet.
 const UNSTORED_MAX: u64 = 1 << 20;
 const UNSTORED_BYTES_MAX: usize = 320 << 20;
-/// A peer's higher limit is forgotten after this time.
+/// Time after which a peer's doubled limit is reset.
 const HOLD_LIMIT_TTL: Duration = Duration::from_secs(600);
 
 /// Entries that are kept for a follower that gets a snapshot.
@@ -30,7 +30,7 @@ pub(crate) struct SnapshotHold {
     held: RetainedEntries,
     since: Duration,
     until: Duration,
-    /// How long the follower may make no progress.
+    /// How long the entries are retained while the follower makes no progress.
     timeout: Duration,
 }
 
@@ -40,8 +40,9 @@ impl Node {
         self.raw.mut_store().spilled.spill = Some(spill);
     }
 
-    /// Reports that a snapshot can be made at `index`, but at no later one. A leader keeps the entries after it, because
-    /// a follower needs them after that snapshot. Without this call, a snapshot can be made at the applied index.
+    /// Reports that `index` is the highest index at which a snapshot can be created. A leader retains the entries after
+    /// it, because a follower needs them after installing that snapshot. If this is never called, the applied index is
+    /// assumed.
     pub fn set_stored(&mut self, index: u64) {
         debug_assert!(self.stored <= Some(index), "the stored index went back to {index}");
         self.stored = Some(index);
@@ -108,10 +109,14 @@ impl Node {
         }
     }
 
-    /// Offers a snapshot at `mark` for `peer`. The `MsgSnap` is sent now or, if the peer is not active, later; the
-    /// caller must keep the snapshot until then. Returns false if the peer does not need it any more, or if the log
-    /// begins after it; then the caller can drop the snapshot. A later offer replaces an earlier one. A `MsgSnap` for
-    /// the earlier one may still be on its way, so check its index.
+    /// Offers a snapshot at `mark` for `peer`. The `MsgSnap` is sent immediately, or later if the peer is inactive. The
+    /// caller must keep the snapshot until then.
+    ///
+    /// Returns false if the peer no longer needs the snapshot, or if the log starts after it. The caller can then drop
+    /// the snapshot.
+    ///
+    /// A later offer replaces an earlier one. A `MsgSnap` for the earlier offer may still be pending, so the caller
+    /// must check its index.
     #[must_use]
     pub fn offer_snapshot(&mut self, peer: u64, mark: &SnapshotMark) -> bool {
         if !self.is_leader() || peer == self.config.id || self.raw.raft.prs().get(peer).is_none() {
@@ -141,14 +146,15 @@ impl Node {
         is_sent || is_kept
     }
 
-    /// Frees a spill that no follower needs any more, also while nothing is applied.
+    /// Frees spilled entries that no follower needs, even when no entries are being applied.
     pub(super) fn tick_spill(&mut self) {
         if self.raw.store().spilled.first().is_some() {
             self.applied(self.raw.raft.raft_log.applied());
         }
     }
 
-    /// Moves the hold of each follower that is catching up to its position, and extends it.
+    /// For each follower that is catching up after a snapshot, advances its hold to its matched index and extends the
+    /// hold's deadline.
     fn advance_holds(&mut self, applied: u64) {
         for (peer, hold) in &mut self.snapshot_holds {
             let matched = self.raw.raft.prs().get(*peer).map_or(0, |progress| progress.matched);

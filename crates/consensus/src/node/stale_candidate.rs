@@ -1,10 +1,10 @@
-//! Tells a candidate of an older term the current one, if it would not learn it otherwise.
+//! Tells a candidate with a stale term about the current term, when it would not otherwise learn it.
 //!
-//! raft-rs, like etcd's raft, ignores a vote request of an older term. Usually the candidate soon learns the term from
-//! a leader or from another candidate. But a member that has missed changes of members may not know that the candidate
-//! is a voter. Without pre-vote, this member raises its term with each campaign, and never sends the candidate a
-//! request. A member that has missed its own promotion sends no requests at all. A candidate that needs the vote of
-//! such a member could campaign in vain for hours.
+//! raft-rs, like etcd's raft, ignores vote requests from older terms. Usually the candidate soon learns the term from a
+//! leader or another candidate. However, a member that has missed membership changes may not know that the candidate is
+//! a voter. Without pre-vote, that member raises its term with each campaign, but never sends the candidate a request.
+//! A member that has missed its own promotion sends no requests at all. A candidate that needs such a member's vote
+//! could campaign unsuccessfully for hours.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -15,7 +15,7 @@ impl Node {
     /// local member's vote requests.
     pub(crate) fn reject_stale_candidate(&mut self, request: &Message) {
         let raft = &mut self.raw.raft;
-        // A learner does not forget its leader.
+        // Also check the elapsed time, because a learner never clears `leader_id` when its leader goes silent.
         let has_leader =
             raft.leader_id != raft::INVALID_ID && raft.election_elapsed < raft.election_timeout();
         let will_ask = raft.promotable() && raft.prs().conf().voters().contains(request.from);

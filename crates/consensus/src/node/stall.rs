@@ -15,7 +15,7 @@ use crate::message;
 
 /// A leader resigns if appends are pending and its disk completes none for this long.
 pub const DISK_STALL_MAX: Duration = Duration::from_secs(5);
-/// An append that takes longer is late.
+/// An append counts as late once it has been pending for this long.
 const APPEND_LATE: Duration = Duration::from_secs(1);
 /// Maximum number of election timeouts by which a leader with a slow disk postpones its quorum check.
 const QUORUM_DELAY_TIMEOUTS: usize = 2;
@@ -25,20 +25,20 @@ const QUORUM_DELAY_TIMEOUTS: usize = 2;
 pub(crate) struct Stall {
     /// Ticks since another member was asked to become leader.
     ticks: Option<usize>,
-    /// Whether its entries do not reach the other members.
+    /// Whether the leader's entries fail to reach the other members.
     is_cut_off: bool,
     /// Consecutive ticks at which the followers had committed all of this leader's late appends.
     overtaken_ticks: usize,
     /// Whether a transfer was started during those ticks. Proposals are refused during a transfer, so the leader tries
     /// only once.
     has_tried: bool,
-    /// When the disk has last completed an append.
+    /// When an append last reached the disk.
     persisted_at: Duration,
     /// Ticks as leader since `persisted_at` during which an append was pending.
     sync_ticks: usize,
     /// Whether a sync has taken over half an election timeout since the last check of the quorum.
     had_slow_sync: bool,
-    /// The ticks by which the next check is overdue.
+    /// Number of ticks by which the quorum check has been postponed.
     overdue_ticks: usize,
 }
 
@@ -110,8 +110,9 @@ impl Node {
         self.stall.overdue_ticks > 0
     }
 
-    /// Transfers the leadership before [`DISK_STALL_MAX`] if, for an election timeout, only this leader's disk has been late.
-    /// If the disks of its followers are slow too, some late append is not committed.
+    /// Transfers leadership before [`DISK_STALL_MAX`] expires if the followers have committed all of the leader's late
+    /// appends for an election timeout. This shows that only the leader's disk is slow; otherwise some late append
+    /// would still be uncommitted.
     pub(super) fn transfer_if_overtaken(&mut self) {
         let late = self.unsynced.iter().take_while(|append| self.now >= append.since + APPEND_LATE);
         let newest = late.filter(|append| append.has_entries).last();
@@ -147,8 +148,8 @@ impl Node {
         }
     }
 
-    /// Transfers the leadership to the best successor, or to the next ones in later `attempt`s.
-    /// Returns false if there is none.
+    /// Transfers leadership to the best successor. Higher values of `attempt` cycle through the other candidates.
+    /// Returns false if there is no candidate.
     pub fn transfer_to_successor(&mut self, attempt: usize) -> bool {
         let others = self.successors();
         let Some(peer) = others.iter().cycle().nth(attempt) else { return false };
@@ -168,7 +169,8 @@ impl Node {
         self.fitness.as_mut().map(Fitness::take_probes).unwrap_or_default()
     }
 
-    /// Reports how long such a probe took, or None if it was refused. A probe that times out is not reported.
+    /// Reports how long a large probe to `peer` took, or `None` if it was refused. Probes that time out are not
+    /// reported.
     pub fn report_probe(&mut self, peer: u64, took: Option<Duration>) {
         if let Some(fitness) = &mut self.fitness {
             fitness.on_probe_result(peer, took, self.now);

@@ -107,14 +107,14 @@ pub struct Output {
 /// The progress of a member, as the leader knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerProgress {
-    /// Its id.
+    /// The member's id.
     pub id: u64,
-    /// Its log matches up to this index.
+    /// The highest index known to match the leader's log.
     pub matched: u64,
-    /// It has sent a message during the last election timeout.
+    /// Whether the member has sent a message within the last election timeout.
     pub recent_active: bool,
-    /// Whether it is a learner.
+    /// Whether the member is a learner.
     pub is_learner: bool,
-    /// Index of a snapshot that is being sent to it; 0 = none.
+    /// Index of the snapshot being sent to the member, or 0 if there is none.
     pub pending_snapshot: u64,
 }

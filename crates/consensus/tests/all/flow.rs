@@ -111,7 +111,8 @@ fn what_is_sent_again_counts_once() {
     let sent = sent_to_2(&mut group, 40);
     group.at(2).node.step(sent[0].clone()).unwrap();
     let responses = group.at(2).drain();
-    // The rest was lost. The response arrives late, so flow control never sees the follower in the probe state.
+    // The remaining appends were lost. The response arrives late, so flow control never sees the follower in the probe
+    // state.
     group.at(1).node.report_unreachable(2);
     for response in responses {
         group.at(1).node.step(response).unwrap();

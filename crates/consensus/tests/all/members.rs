@@ -1,4 +1,4 @@
-//! Tests of membership changes, which use etcd's encoding externally and hide it from raft-rs.
+//! Tests of membership changes, which are stored and sent in etcd's encoding and are opaque to raft-rs.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 

@@ -15,7 +15,8 @@ fn remove(node_id: u64) -> ConfChange {
     ConfChange { id: 1, kind: ConfChangeKind::RemoveNode, node_id, context: Bytes::new() }
 }
 
-/// Leader 1 of two removes itself, and the message that tells 2 of the commit is lost.
+/// Returns a two-member group in which leader 1 has removed itself, but the message that tells member 2 of the commit
+/// was lost.
 fn removed_without_a_word() -> Group {
     let mut group = Group::led_by(1, &[1, 2]);
     assert!(group.at(1).node.propose_conf_change(&remove(1)).unwrap());
@@ -53,7 +54,7 @@ fn a_removed_member_that_is_asked_for_its_vote_says_what_is_committed() {
     assert_eq!(group.at(2).node.conf_state().voters, [2]);
 }
 
-/// A transfer of the leadership has raised the term of 2, and its vote request was lost. 1 has the longer log.
+/// A leadership transfer raised member 2's term, and its vote request was lost. Member 1 has the longer log.
 #[test]
 fn a_removed_member_of_an_older_term_says_what_is_committed() {
     let mut group = Group::led_by(1, &[1, 2]);

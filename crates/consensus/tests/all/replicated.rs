@@ -1,4 +1,4 @@
-//! Which applied entries stay in memory.
+//! Tests of which applied entries are retained in memory.
 
 use etched_consensus::Config;
 
@@ -6,7 +6,7 @@ use crate::support::{Group, Member, config};
 
 const ALL: [u64; 3] = [1, 2, 3];
 
-/// Two voters and the learner 3, which keep many entries for slow followers.
+/// Returns a group of voters 1 and 2 and learner 3, each retaining many entries for slow followers.
 fn group() -> Group {
     let mut group = Group::default();
     for id in ALL {

@@ -122,7 +122,7 @@ fn a_snapshot_whose_next_entry_is_being_replaced_comes_out_when_raft_counts_it()
     assert_eq!(group.at(3).installed, [21]);
 }
 
-/// raft-rs would look for entries that the snapshot has replaced.
+/// A campaign would make raft-rs read entries that the snapshot has replaced.
 #[test]
 fn nobody_campaigns_while_a_snapshot_is_installed() {
     let mut group = lagging();
@@ -253,7 +253,7 @@ struct SpillInMemory(Arc<Mutex<Spilled>>);
 #[derive(Debug, Default)]
 struct Spilled {
     entries: Vec<etched_wal::Entry>,
-    /// Later entries are still being read.
+    /// The highest index that can be read. Reads of later entries stay pending.
     readable: u64,
     has_failed: bool,
 }

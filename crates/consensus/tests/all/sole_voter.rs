@@ -36,7 +36,7 @@ fn options() -> Options {
     Options { segment_bytes: 4096, ..Options::default() }
 }
 
-/// A lone member with its log.
+/// A single-member node with its WAL writer.
 struct Node {
     node: etched_consensus::Node,
     writer: Writer<SimDisk>,

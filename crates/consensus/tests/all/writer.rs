@@ -1,4 +1,4 @@
-//! The writer joins appends, and keeps the log for slow followers.
+//! Tests that the WAL writer merges appends, and retains segments for slow followers.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 

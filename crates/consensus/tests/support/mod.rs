@@ -154,7 +154,7 @@ impl Group {
         self.members.get_mut(&id).unwrap()
     }
 
-    /// A group that `id` leads, with its term committed everywhere.
+    /// Returns a group led by `id`, in which the first entry of the leader's term is committed on all members.
     pub(crate) fn led_by(id: u64, voters: &[u64]) -> Self {
         let mut group = Self::new(voters);
         group.at(id).node.campaign().unwrap();

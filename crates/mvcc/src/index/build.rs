@@ -38,7 +38,7 @@ const CHUNK: usize = limit(4096, 4);
 /// Bytes of keys at which a chunk is full.
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// Collects changes, and makes the tree from them.
+/// Collects changes and builds the tree from them.
 #[derive(Debug, Default)]
 pub(crate) struct Builder {
     chunks: Vec<Chunk>,
@@ -77,7 +77,7 @@ struct SortItem {
     position: u32,
 }
 
-/// The leaves for a range of keys, which are added in order.
+/// The leaves built for one range of keys. Keys must be added in order.
 #[derive(Default)]
 struct Part {
     leaves: Vec<Child>,
@@ -172,7 +172,7 @@ impl Builder {
         }))
     }
 
-    /// Like [`Self::finish`], with the older changes of a saved index.
+    /// Like [`Self::finish`], but also merges in the older changes from a saved index.
     pub(crate) fn finish_saved(
         builders: impl IntoIterator<Item = Self>,
         saved: &dyn SavedIndex,
@@ -288,7 +288,7 @@ impl Builder {
         }
     }
 
-    /// The sorted items of each key.
+    /// Splits the sorted items into one group per key.
     fn groups<'i>(&self, items: &'i [SortItem]) -> impl Iterator<Item = &'i [SortItem]> {
         items.chunk_by(|a, b| self.same_key(*a, *b))
     }
@@ -299,14 +299,14 @@ impl Builder {
         changes.extend(group.iter().map(|item| self.change(item.position)));
         let newest = (0..group.len()).max_by_key(|nth| changes[older + nth].revision());
         let newest = group[newest.expect("a group has an item")].position;
-        // A few ascending runs, which a stable sort merges.
+        // The changes form a few ascending runs, which a stable sort merges efficiently.
         changes[older..].sort_by_key(|change| change.revision());
         part.push(self.key(newest), changes, self.lease(newest));
         changes.clear();
     }
 }
 
-/// Does `work` for both halves, on two threads or on this one.
+/// Runs `work` on both halves, using two threads if `parallel` is set.
 fn map_halves<H: Send, T: Send>(
     parallel: bool,
     halves: [H; 2],
@@ -325,7 +325,7 @@ fn map_halves<H: Send, T: Send>(
     [done.unwrap_or_else(|| work(low.expect("a refused thread has not taken its half"))), high]
 }
 
-/// Moves the items below a middle word to the front. Returns their number.
+/// Partitions the items around the median word of a sample. Returns the length of the lower part.
 fn partition(items: &mut [SortItem]) -> usize {
     let mut sample: Vec<u64> =
         items.iter().step_by(items.len().div_ceil(500)).map(|i| i.word).collect();

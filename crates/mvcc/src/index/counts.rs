@@ -1,11 +1,11 @@
-//! Counts that an inner node remembers for old revisions.
+//! An inner node's cache of key counts at old revisions.
 //!
-//! To count keys at an old revision, the index looks into every leaf in which a key appeared or vanished since. A
-//! client that reads a list page by page asks for nearly the same count each time. With remembered counts of whole
-//! subtrees, only the two ends of the range are counted again.
+//! Counting keys at an old revision visits every leaf in which a key has since been created or deleted. A client that
+//! paginates a list requests nearly the same count for each page. Caching the counts of whole subtrees leaves only the
+//! two ends of the range to recount.
 //!
-//! Writes do not change the count at an old revision, and neither does pruning. So a count is dropped only when keys
-//! move between nodes.
+//! Neither writes nor pruning change the count at an old revision, so the cache is cleared only when keys move between
+//! nodes.
 
 use parking_lot::Mutex;
 
@@ -42,7 +42,7 @@ impl CountCache {
     }
 }
 
-/// A copy of a node has the same keys.
+/// A cloned node holds the same keys, so the cached counts remain valid.
 impl Clone for CountCache {
     fn clone(&self) -> Self {
         Self(Mutex::new(*self.0.lock()))

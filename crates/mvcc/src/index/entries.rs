@@ -1,4 +1,5 @@
-//! The latest changes of a leaf's keys. They take 16 bytes each, unless one of them has an unusually large number.
+//! The latest change of each key in a leaf. Changes are packed into 16 bytes each, unless any of them has a field that
+//! is too large to pack.
 
 use super::entry::Entry;
 use super::keys::grow;

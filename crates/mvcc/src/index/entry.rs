@@ -3,7 +3,7 @@
 use crate::kv::LEASED;
 use crate::record::Revision;
 
-/// One change of a key. It has only 32 bytes, because there are millions.
+/// One change of a key. Kept to 32 bytes, because the index holds millions of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(Rust, packed(4))]
 pub(crate) struct Entry {
@@ -27,7 +27,7 @@ impl Entry {
         Self { main: revision.main, created: 0, version: 0, sub: narrow_sub(revision), tail: 0 }
     }
 
-    /// The change that follows `before`: a put whose record has this tail, or a deletion if there is none.
+    /// Returns the change that follows `before`. `put` is the `tail` size of the new record, or `None` for a deletion.
     pub(super) fn successor(before: Option<Self>, revision: Revision, put: Option<u32>) -> Self {
         let Some(tail) = put else { return Self::tombstone(revision) };
         match before {

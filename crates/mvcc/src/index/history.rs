@@ -47,7 +47,7 @@ impl OlderChanges {
             || self.sealed_chunks(slot).is_some()
     }
 
-    /// The slots with older changes, some of them several times.
+    /// Iterates over the slots that have older changes. A slot may appear more than once.
     pub(super) fn slots(&self) -> impl Iterator<Item = usize> {
         let sealed = self.sealed.iter().map(|(slot, _)| usize::from(*slot));
         self.recent.iter().map(Recent::slot).chain(sealed)
@@ -143,7 +143,7 @@ impl OlderChanges {
         right
     }
 
-    /// Adds the changes of a leaf to the right, whose slot 0 becomes `slot`.
+    /// Appends the changes of the right sibling leaf, renumbering its slots to start at `slot`.
     pub(super) fn append(&mut self, right: &Self, slot: usize) {
         let moved = |other: u16| other + narrow(slot);
         self.recent.extend(right.recent.iter().map(|r| Recent { slot: moved(r.slot), ..*r }));

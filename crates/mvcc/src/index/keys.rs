@@ -1,6 +1,6 @@
 //! A sorted list of byte strings in one allocation.
 
-/// All keys in one list of bytes, and the end of each key.
+/// The concatenated keys, and the end offset of each one.
 #[derive(Debug, Clone, Default)]
 pub(super) struct KeyList {
     bytes: Vec<u8>,
@@ -37,7 +37,7 @@ impl KeyList {
         if slot < self.len() && self.get(slot) == key { Ok(slot) } else { Err(slot) }
     }
 
-    /// Adds a key above all others.
+    /// Appends a key, which must be greater than all existing keys.
     pub(super) fn push(&mut self, key: &[u8]) {
         grow(&mut self.bytes, key.len());
         grow(&mut self.ends, 1);

@@ -16,7 +16,7 @@ const LEAF_BYTES_MAX: usize = 32 << 10;
 /// Checking this many keys costs as much as dropping one revision.
 const KEYS_PER_BUDGET: usize = 4;
 
-/// The sums that a parent keeps for a subtree.
+/// Aggregate statistics that a parent node stores for each subtree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct SubtreeStats {
     /// Keys that exist now.
@@ -154,8 +154,8 @@ impl Leaf {
         self.sums.add(right.sums);
     }
 
-    /// Prunes all keys, see [`Tree::sweep`](super::Tree::sweep). Returns false if the budget was used up. Then the
-    /// whole leaf has to be pruned again, because a write in between may seal changes that are recent now.
+    /// Prunes all keys; see [`Tree::sweep`](super::Tree::sweep). Returns false if the budget ran out. The whole leaf
+    /// must then be pruned again, because a write before the next step may move recent changes into a sealed chunk.
     pub(super) fn prune(
         &mut self,
         compact_revision: i64,
@@ -178,10 +178,10 @@ impl Leaf {
         true
     }
 
-    /// A compaction at `compact_revision` makes the changes of a key below the returned revision unreadable.
+    /// Returns the revision below which a compaction at `compact_revision` makes the key's changes unreadable.
     ///
-    /// A read at the compact revision finds the newest change up to it. This change stays if the key exists there. It
-    /// also stays if it is a deletion of exactly that revision, for watchers that start there.
+    /// The key's newest change at or below the compact revision is kept if it is a put. A tombstone is kept only if it
+    /// is exactly at the compact revision, for watchers that start there.
     fn prune_cutoff(&self, slot: usize, compact_revision: i64) -> Revision {
         let latest = self.latest.get(slot);
         if latest.main() <= compact_revision {
@@ -269,7 +269,7 @@ impl Leaf {
         self.older.since(slot, from).chain(latest)
     }
 
-    /// The change before `entry` of the key at `slot`.
+    /// Returns the change that precedes `entry` in the history of the key at `slot`.
     pub(super) fn before(&self, slot: usize, entry: Entry) -> Option<Entry> {
         self.older.before(slot, entry.revision())
     }

@@ -96,7 +96,7 @@ impl Tree {
         self.root.find(key).and_then(|(leaf, slot)| leaf.at(slot, main))
     }
 
-    /// Whether the revision of this change also deleted the key before it put it again.
+    /// Whether the key was deleted and then put again within the main revision of `entry`.
     pub(crate) fn is_recreated(&self, key: &[u8], entry: Entry) -> bool {
         let Some((leaf, slot)) = self.root.find(key) else { return false };
         std::iter::successors(Some(entry), |later| leaf.before(slot, *later))
@@ -104,8 +104,8 @@ impl Tree {
             .any(|change| !change.is_live())
     }
 
-    /// Adds the newest change of the store: a put whose record has this tail (see [`Entry`]), or a deletion if there is
-    /// none. Returns the key's latest change before it, which may be a tombstone.
+    /// Records a change, which must be the newest in the store. `put` is the `tail` size of the new record (see
+    /// [`Entry`]), or `None` for a deletion. Returns the key's previous change, which may be a tombstone.
     pub(crate) fn write(
         &mut self,
         key: &[u8],
@@ -160,10 +160,11 @@ impl Tree {
         let _ = self.root.visit_changes((key, from), &mut visit);
     }
 
-    /// Removes the changes that no read at `compact_revision` or later can find, for all keys from `from` on. Of each
-    /// key, the newest change up to `compact_revision` stays, unless it is a tombstone below `compact_revision`. Adds
-    /// the removed revisions to the list, in ascending order for each key. Stops after about `budget` removed revisions
-    /// and checked keys, and returns the key where to continue.
+    /// Removes the changes that are not visible at `compact_revision` or later, starting at key `from`.
+    ///
+    /// Each key keeps its newest change up to `compact_revision`, unless that is a tombstone below `compact_revision`.
+    /// The removed revisions are appended to `dropped`, in ascending order for each key. Stops after about `budget`
+    /// removed revisions and checked keys, and returns the key at which to resume.
     pub(crate) fn sweep(
         &mut self,
         from: &[u8],

@@ -13,7 +13,7 @@ use super::leaf::{Leaf, SubtreeStats};
 
 /// Maximum number of children of an inner node.
 pub(super) const CHILDREN_MAX: usize = limit(64, 6);
-/// An inner node with more bytes of separators is split too.
+/// An inner node is also split when its separators exceed this many bytes.
 const SEPARATOR_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug, Clone)]
@@ -22,14 +22,14 @@ pub(super) enum Node {
     Inner(Inner),
 }
 
-/// A subtree and its sums.
+/// A subtree and its aggregate statistics.
 #[derive(Debug, Clone)]
 pub(super) struct Child {
     pub(super) node: Arc<Node>,
     pub(super) sums: SubtreeStats,
 }
 
-/// The keys of child i are below separator i, and not below separator i - 1.
+/// An inner node. The keys of child `i` are at least separator `i - 1` and less than separator `i`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Inner {
     separators: KeyList,
@@ -314,8 +314,8 @@ impl Inner {
         None
     }
 
-    /// Removes the child if it is empty, or moves it into its left neighbour if both are small. Returns whether the
-    /// next child is at `child_index` now.
+    /// Removes the child if it is empty, or merges it into its left sibling if both are small. Returns whether the
+    /// child was removed or merged.
     fn merge_or_remove_child(&mut self, child_index: usize) -> bool {
         if !self.children[child_index].node.is_empty() {
             if child_index == 0 {
@@ -420,7 +420,7 @@ impl Node {
     }
 }
 
-/// The shortest key that is above `left` and not above `right`.
+/// Returns the shortest key such that `left < key <= right`.
 pub(super) fn separator(left: &[u8], right: &[u8]) -> Vec<u8> {
     let common = left.iter().zip(right).take_while(|(a, b)| a == b).count();
     right[..common + 1].to_vec()

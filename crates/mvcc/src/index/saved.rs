@@ -1,9 +1,9 @@
-//! The index as blocks of bytes. With them, a start reads only the newest records.
+//! The serialized form of the index, which lets startup read only the records written since the index was saved.
 //!
 //! ```text
-//! index at a start = saved changes up to `through` - those removed since + the records above `through`
+//! index at startup = saved changes up to `through` - those removed since + the records above `through`
 //! ```
-//! A block lists changes by key, then by revision. `docs/STORAGE_FORMAT.md` has the bytes.
+//! Each block lists changes by key, then by revision. `docs/STORAGE_FORMAT.md` describes the encoding.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -43,7 +43,7 @@ pub trait SavedIndex: Sync {
 
 pub(crate) const LEASE_BYTES: usize = size_of::<i64>();
 
-/// Appends a change. Its lease is 0.
+/// Appends a change to `block`. If the change has a lease, the lease id is written as a zero placeholder.
 pub(crate) fn encode_change(block: &mut Vec<u8>, last_key: &[u8], key: &[u8], entry: Entry) {
     let shared = super::keys::common_prefix_len(last_key, key);
     encode_varint(shared as u64, block);

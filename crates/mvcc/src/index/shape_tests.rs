@@ -15,7 +15,7 @@ fn put(nth: usize) -> Entry {
     Entry::successor(None, at(nth), Some(1))
 }
 
-/// A key of this length. Keys differ only in their last byte.
+/// Returns the `nth` key of length `bytes`. Keys of one length differ only in their last byte.
 fn key(nth: usize, bytes: usize) -> Vec<u8> {
     [vec![b'k'; bytes - 1], vec![u8::try_from(nth).unwrap()]].concat()
 }

@@ -11,9 +11,9 @@ type Model = BTreeMap<Vec<u8>, Vec<(Revision, bool)>>;
 #[derive(Debug, Clone)]
 enum Step {
     Write(usize, bool),
-    /// A compaction this far below the newest revision, with a budget for each slice.
+    /// Compacts at this distance below the newest revision, with this budget for each sweep step.
     Sweep(i64, usize),
-    /// One slice of a sweep. Other steps may follow before the next slice.
+    /// Runs one step of the sweep with this budget. Other operations may run before the next step.
     Slice(usize),
     /// Counts keys this far below the newest revision, to check the nodes' cached counts.
     Count(i64),
@@ -77,7 +77,7 @@ fn check(tree: &Tree, model: &Model, main: i64) {
     }
 }
 
-/// Applies the rule of a compaction to each key. Returns the removed revisions.
+/// Compacts the model at `compact_revision`, and returns the removed revisions.
 fn forget(model: &mut Model, compact_revision: i64) -> Vec<Revision> {
     let mut forgotten = Vec::new();
     model.retain(|_, changes| {

@@ -1,4 +1,4 @@
-//! Tests of requests that only another program would propose, and of the store's accessors.
+//! Tests of requests that etched itself would never propose, and of the store's accessors.
 
 use std::sync::Arc;
 

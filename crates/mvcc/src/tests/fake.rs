@@ -104,7 +104,7 @@ impl SavedIndex for FakeIndex {
     }
 }
 
-/// A lessor that checks the calls of the store.
+/// A fake lessor that asserts that the store calls it correctly.
 #[derive(Debug, Default)]
 pub(super) struct FakeLeases {
     pub(super) granted: BTreeSet<i64>,
@@ -135,7 +135,7 @@ impl Leases for FakeLeases {
     }
 }
 
-/// The removals that are left for the flusher, in order.
+/// A pending removal for the simulated flusher.
 #[derive(Debug)]
 enum Removal {
     Row(Revision),
@@ -152,7 +152,7 @@ pub(super) struct Rig {
     /// Records that are written but not yet reported to the store as flushed.
     written: Vec<Revision>,
     removals: VecDeque<Removal>,
-    /// The index that is being saved, a few blocks with each flush, and the last complete one.
+    /// The index that is being saved, a few blocks per flush. `saved` holds the last complete one.
     saving: Option<(IndexEncoder, FakeIndex)>,
     saved: Option<FakeIndex>,
     /// Whether a shutdown left records in storage that the index had already pruned.
@@ -217,7 +217,7 @@ impl Rig {
         self.records.rows.lock().extend(changes.records);
     }
 
-    /// Prunes one slice. The dropped records wait for their removal.
+    /// Runs one sweep step, and queues the dropped records for removal from storage.
     pub(super) fn sweep(&mut self, budget: usize) -> Option<Sweep> {
         let sweep = self.store.sweep(budget)?;
         self.removals.extend(sweep.dropped.iter().map(|revision| Removal::Row(*revision)));
@@ -279,7 +279,7 @@ impl Rig {
     }
 }
 
-/// All keys and changes of the index, as one block.
+/// Encodes the entire index as a single block.
 pub(super) fn whole_index(store: &Store) -> Option<Vec<u8>> {
     store.reader().encode_index(Revision::start_of(i64::MAX)).next_block(1 << 20).unwrap()
 }

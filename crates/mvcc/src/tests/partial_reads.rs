@@ -20,7 +20,7 @@ use crate::{
     RecordsError, ResponseMode, Revision, Store,
 };
 
-/// A store with the keys from `000` on.
+/// Returns a store with `count` keys named `000`, `001` and so on.
 fn with_keys(count: usize) -> Rig {
     let mut rig = Rig::new();
     (0..count).for_each(|nth| rig.put(format!("{nth:03}"), "value"));
@@ -31,7 +31,7 @@ fn first(limit: i64) -> RangeRequest {
     RangeRequest { limit, ..everything() }
 }
 
-/// Bytes of the keys in a response.
+/// Returns the encoded size of the `kvs` in the response to `request`.
 fn bytes_of(reader: &Reader, request: &RangeRequest) -> usize {
     RangeResponse { kvs: range(reader, request), ..RangeResponse::default() }.encoded_len()
 }
@@ -158,7 +158,7 @@ fn the_size_of_a_whole_message_decides_how_many_keys_the_next_chunk_has() {
         let mut stream = reader.range_stream(&everything(), target).unwrap();
         [(); 2].map(|()| stream.next_chunk(PREFIX).unwrap().unwrap().keys)
     };
-    // Once with an even size, and once with an odd one.
+    // Test both an even and an odd response size.
     for value in ["value", "value!"] {
         rig.put("009", value);
         let reader = rig.store.reader();
@@ -192,7 +192,7 @@ fn a_hash_asks_once_for_1024_records_whether_it_is_still_wanted() {
     }
 }
 
-/// Reads the store on another thread when a write asks for a lease.
+/// A fake lessor that reads the store from another thread when a write looks up a key's lease.
 struct Reading(Reader, Cell<Option<usize>>);
 
 impl Leases for Reading {

@@ -21,7 +21,7 @@ pub(super) fn decoded<M: Message + Default>(reply: &impl Wire) -> M {
     M::decode(out).expect("a reply is a message")
 }
 
-/// Space before the keys of a chunk.
+/// Number of bytes reserved before the keys of a chunk.
 pub(super) const PREFIX: usize = 7;
 
 /// Decodes a chunk of a stream, without its header.
@@ -210,7 +210,7 @@ impl Replay {
         }
     }
 
-    /// Completes the compaction, and checks that storage has exactly the records that the rule keeps.
+    /// Completes the compaction, and checks that storage holds exactly the records that should survive it.
     fn settle(&mut self) {
         while !self.jobs.is_empty() {
             self.run_job();

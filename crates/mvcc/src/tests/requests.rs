@@ -16,7 +16,7 @@ pub(super) enum Step {
     Txn(TxnRequest),
     Grant(i64),
     Revoke(i64),
-    /// A compaction this far below the current revision.
+    /// Compacts at this distance below the current revision.
     Compact(i64),
     /// Runs the hash job of the oldest compaction that has one.
     Hash,
@@ -26,7 +26,7 @@ pub(super) enum Step {
     Reopen,
     Range(RangeRequest),
     Stream(RangeRequest, usize),
-    /// HashKV this far below the current revision. The highest number means revision 0.
+    /// Calls HashKV at this distance below the current revision. The largest distance stands for revision 0.
     HashKv(i64),
     Events(i64, i64),
 }
@@ -61,7 +61,7 @@ fn range_end() -> impl Strategy<Value = Bytes> {
     ]
 }
 
-/// A revision. [`settle`] moves it near the current one.
+/// Generates a revision. [`settle`] later maps it into the store's range of revisions.
 fn revision() -> impl Strategy<Value = i64> {
     prop_oneof![6 => Just(0), 1 => -6..0i64, 6 => 1..1000i64]
 }
@@ -173,12 +173,12 @@ pub(super) fn txn() -> impl Strategy<Value = TxnRequest> {
     txn(nested(nested(op)))
 }
 
-/// All keys.
+/// Returns the key and range end that cover all keys.
 pub(super) fn all() -> (Bytes, Bytes) {
     (Bytes::from_static(&[0]), Bytes::from_static(&[0]))
 }
 
-/// Moves the revisions of a range near the current one.
+/// Maps the request's positive revisions into `1..=current + 1`.
 pub(super) fn settle(range: &mut RangeRequest, current: i64) {
     let near = |revision: i64| if revision > 0 { 1 + revision % (current + 1) } else { revision };
     for revision in [

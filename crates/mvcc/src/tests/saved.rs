@@ -1,4 +1,4 @@
-//! The saved index, and the sizes of records. The random histories of `replay` open stores from a saved index too.
+//! Tests of the saved index and of record sizes. The random histories in `replay` also open stores from a saved index.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ fn delete(rig: &mut Rig, key: &'static str) {
     rig.store.delete_range(&request, &mut rig.leases, ResponseMode::Minimal).unwrap();
 }
 
-/// Revisions 2 to 6: `ab` with lease 7, `ab` with lease 9, `ac`, its deletion, `b`.
+/// Returns a store with revisions 2 to 6: put `ab` with lease 7, put `ab` with lease 9, put `ac`, delete `ac`, put `b`.
 fn filled() -> Rig {
     let mut rig = Rig::new();
     put(&mut rig, "ab", 7);

@@ -37,9 +37,9 @@ pub struct CatchUp {
 /// The limits of a round. A round always reads at least one whole revision.
 #[derive(Debug, Clone, Copy)]
 pub struct Budget {
-    /// Number of watchers.
+    /// Maximum number of watchers.
     pub watchers: usize,
-    /// Number of records that are read.
+    /// Maximum number of records to read.
     pub records: usize,
     /// Bytes of the records that match a watcher. The same limit applies separately to events with previous values.
     pub bytes: usize,
@@ -59,10 +59,10 @@ impl Default for Budget {
 pub struct RoundOutcome {
     /// Whether a watcher was served.
     pub worked: bool,
-    /// Whether there is more to do at once.
+    /// Whether more work is ready, so that another round can run immediately.
     pub more: bool,
-    /// Whether every watcher in the round is alone in its stream, has fallen behind the writes, and uses the reserve.
-    /// Pausing would increase their lag.
+    /// Whether every watcher in the round is alone in its stream, has fallen behind the writes, and is using the hub's
+    /// shared reserve of queue space. Pausing between rounds would increase their lag.
     pub is_urgent: bool,
     /// Streams that have something to send.
     pub wakes: WakeList,
@@ -98,8 +98,8 @@ impl CatchUp {
         let Some(mut round) = begun else { return Ok(RoundOutcome::default()) };
         let is_urgent = round.is_urgent;
         let read = round.read(history, budget);
-        // This is read after the scan. If any record of the scan was removed, this revision is above the start of the
-        // scan.
+        // Read the compact revision after the scan. If a compaction removed any record in the scanned range, this
+        // revision is above the start of the scan.
         let compact_revision = history.compact_revision();
         let mut wakes = WakeList::default();
         let mut inner = self.hub.lock();
@@ -123,11 +123,11 @@ impl CatchUp {
     }
 }
 
-/// The changes during a round, for watchers that have read everything before them.
+/// Records written during a round, buffered for the watchers that catch up in that round.
 #[derive(Debug, Default)]
 pub(super) struct NewRecords {
     records: Vec<(Revision, Record)>,
-    /// The first revision that was not kept.
+    /// The first revision that did not fit into the buffer.
     dropped_from: Option<i64>,
 }
 
@@ -146,7 +146,7 @@ impl NewRecords {
 /// A round in progress.
 #[derive(Debug)]
 struct ActiveRound {
-    /// Sorted by their next revisions.
+    /// The watchers in this round, sorted by next revision.
     watchers: Vec<RoundWatcher>,
     /// Finds the watchers of a key.
     index: Index<usize>,
@@ -168,9 +168,10 @@ struct RoundWatcher {
     cursor: Cursor,
     wants: WatchOptions,
     stream_index: usize,
-    /// The revision whose records it gets now.
+    /// The revision of the last record that the watcher accepted.
     current_revision: i64,
-    /// Its stream was full at this revision, so it gets neither this one nor later ones.
+    /// The revision at which the watcher's stream became full. The watcher receives nothing from this revision onward
+    /// in this round.
     stopped_at: Option<i64>,
     /// The watcher's events, as indexes into `records`.
     taken: Vec<usize>,
@@ -310,7 +311,8 @@ impl Inner {
         }
     }
 
-    /// Offers the changes during the round to the watchers in `caught_up`. Removes those from `caught_up` whose stream is full.
+    /// Delivers the records written during the round to the watchers in `caught_up`. A watcher whose stream is full is
+    /// removed from `caught_up`.
     fn deliver_new_records(
         &mut self,
         new_records: &NewRecords,
@@ -411,8 +413,8 @@ impl ActiveRound {
         self.watchers.get(position).map(|watcher| watcher.cursor.next)
     }
 
-    /// Gives a record to the watchers that want it. Returns false if there are none. `active` is the number of watchers
-    /// that the scan has reached, and that are not stopped.
+    /// Assigns a record to the matching watchers, and returns false if there are none. `active` counts the watchers
+    /// that the scan has reached and that have not stopped.
     fn distribute(&mut self, revision: Revision, record: &Record, active: &mut usize) -> bool {
         // A restore that raises the revision writes a record without a key. It is not a change.
         if record.bytes.is_empty() {
@@ -465,7 +467,8 @@ impl RoundWatcher {
             return false;
         }
         self.current_revision = main;
-        // A previous value usually has the size of the new one. Records that do not fit would be read again.
+        // Assume that the previous value is as large as the new one. Underestimating would collect records that do not
+        // fit and must be read again.
         let values = 1 + usize::from(self.wants.prev_kv);
         *capacity = capacity.saturating_sub(EVENT_BYTES + values * record.bytes.len());
         true

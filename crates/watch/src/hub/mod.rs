@@ -74,7 +74,7 @@ struct Signal {
 pub(super) struct Inner {
     /// Number of calls to [`Hub::lock`]. If it is unchanged, no watcher has changed.
     lock_count: u64,
-    /// The last revision notified. It never goes back.
+    /// The last revision reported to the hub. Never decreases.
     pub(super) current: i64,
     /// The last compacted revision. It never goes back.
     pub(super) compacted: i64,
@@ -95,9 +95,9 @@ pub(super) struct Inner {
 #[derive(Debug)]
 pub(super) struct StreamState {
     pub(super) outbox: Arc<Outbox>,
-    /// The user of its watchers. Empty if there is none.
+    /// The user who created the stream's watchers, or empty if there is none.
     pub(super) user: String,
-    /// By watch id.
+    /// The stream's watchers, keyed by watch id.
     pub(super) watchers: BTreeMap<i64, Id>,
     /// The next id to try when a client does not supply one.
     pub(super) next_watch_id: i64,
@@ -143,7 +143,8 @@ impl Hub {
         self.open(limits, None)
     }
 
-    /// Sets the bytes that all outboxes together may queue beyond their own limits. At first there are none.
+    /// Sets the size of the reserve, a shared byte budget that lets outboxes exceed their individual limits. The
+    /// default is 0.
     pub fn set_reserve(&self, bytes: usize) {
         self.shared.reserve.set_size(bytes);
     }
@@ -210,7 +211,7 @@ impl Hub {
                 revision.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
             inner.gather(&events);
             if inner.recipients.mark_previous(&mut events, &inner.watchers) {
-                // The disk may be slow, and network threads need this lock.
+                // Release the lock while reading, because the disk may be slow and network threads need the lock.
                 let lock_count = inner.lock_count;
                 let read = |event: &mut Event<'_>| event.read_previous(history);
                 MutexGuard::unlocked(&mut inner, || events.iter_mut().try_for_each(read))?;
@@ -285,7 +286,7 @@ impl Hub {
         wakes.wake_all();
     }
 
-    /// The last revision notified.
+    /// Returns the last revision reported to the hub.
     pub fn current_revision(&self) -> i64 {
         self.lock().current
     }
@@ -345,8 +346,8 @@ impl Inner {
         self.recipients.gather(events, &mut self.watchers, |key, visit| synced.visit(key, visit));
     }
 
-    /// Offers one revision to the watchers that [`Self::gather`] has found. Watchers that cannot take it become slow.
-    /// Returns whether there are any.
+    /// Delivers one revision to the watchers found by [`Self::gather`]. Watchers that cannot accept it become unsynced.
+    /// Returns whether any did.
     fn publish(
         &mut self,
         records: &[(Revision, Record)],
@@ -381,7 +382,7 @@ impl Inner {
         Ok(!slow.is_empty())
     }
 
-    /// Makes a watcher synced. From now on the hub finds it by its keys.
+    /// Marks a watcher as synced and adds it to the key index.
     pub(super) fn enter_synced(&mut self, id: Id) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be synced exists");
         debug_assert!(
@@ -411,7 +412,7 @@ impl Inner {
         }
     }
 
-    /// Adds an unsynced watcher to the queue of the catch-up, or to the parked ones if its stream is full.
+    /// Queues an unsynced watcher for catch-up, or parks it if its stream is full.
     pub(super) fn enqueue_unsynced(&mut self, id: Id, cursor: Cursor) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be queued exists");
         if watcher.outbox.register_if_full() {

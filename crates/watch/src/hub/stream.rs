@@ -34,7 +34,7 @@ pub struct Stream {
 pub struct Backlog {
     /// Watchers that are not in sync.
     pub slow_watchers: usize,
-    /// Revisions that the slowest of them has not seen.
+    /// Number of revisions by which the slowest watcher lags.
     pub revisions: i64,
     /// Events that wait in the outbox.
     pub pending_events: usize,
@@ -152,7 +152,8 @@ impl Stream {
         existed
     }
 
-    /// From now on, a watcher whose start revision is compacted stays silent until [`Self::report_compacted`].
+    /// Defers the cancellation of new watchers whose start revision is compacted until [`Self::report_compacted`] is
+    /// called.
     pub fn defer_compacted(&self) {
         let mut inner = self.hub.lock();
         let stream = inner.streams.get_mut(self.id).expect("an open stream is in the hub");
@@ -308,7 +309,7 @@ impl Stream {
             if watchers().any(|it| !it.options.progress || it.state.cursor().is_some()) {
                 return false;
             }
-            // A watcher that waits for a later revision resumes there.
+            // Skip watchers with a future start revision, because they resume at that revision.
             for watcher in watchers().filter(|it| it.is_up_to_date(inner.current)) {
                 let item = Item::Progress { watch_id: watcher.watch_id, revision: inner.current };
                 self.outbox.push(item, &mut wakes);
@@ -318,8 +319,8 @@ impl Stream {
         true
     }
 
-    /// Ready if there is capacity for the responses to the client's next request. Otherwise the task of `cx` is woken when
-    /// half of the outbox is free. Only the last task that asked is woken.
+    /// Returns `Ready` if the outbox has room for the responses to the client's next request. Otherwise the task is
+    /// woken once half of the outbox is free. Only the task that polled last is woken.
     pub fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         self.outbox.poll_capacity(cx)
     }

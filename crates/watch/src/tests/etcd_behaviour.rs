@@ -1,4 +1,4 @@
-//! Tests of etcd's watch behaviour, one per fact.
+//! Tests of etcd's watch semantics, one behaviour per test.
 
 use etched_proto::etcdserverpb::WatchCreateRequest;
 
@@ -417,7 +417,7 @@ fn a_progress_request_is_answered_once_if_all_watchers_are_in_sync() {
     assert_eq!(lines(&stream), ["3@2 canceled", "-1@2"]);
 }
 
-/// As in etcd, the id that a compaction has canceled still counts as a watcher of the stream.
+/// As in etcd, a watcher canceled by a compaction still counts as one of the stream's watchers.
 #[test]
 fn a_progress_request_is_not_answered_while_an_id_canceled_by_compaction_is_taken() {
     let server = Server::new();

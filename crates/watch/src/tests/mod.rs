@@ -28,7 +28,7 @@ struct Apply {
     hub: Hub,
 }
 
-/// [`Apply`] and the catch-up.
+/// An [`Apply`] together with the hub's catch-up driver.
 struct Server {
     apply: Apply,
     catch_up: CatchUp,
@@ -51,7 +51,7 @@ impl Apply {
         self.hub.open_stream(Limits { outbox_bytes, fragment_bytes: 2 << 20, group: 0 })
     }
 
-    /// One transaction; returns its revision.
+    /// Commits one transaction, notifies the hub, and returns the resulting revision.
     fn write(&self, ops: &[Op]) -> i64 {
         let records = self.past.commit(ops);
         self.hub.notify(&records, &*self.past).expect("the past can be read").wake_all();
@@ -120,7 +120,7 @@ fn from(start_revision: i64, request: WatchCreateRequest) -> WatchCreateRequest 
     WatchCreateRequest { start_revision, ..request }
 }
 
-/// A response as one short line.
+/// Formats a response as one short line, for use in assertions.
 fn line(response: &WatchResponse) -> String {
     let header = response.header.as_ref().expect("every answer has a header");
     assert_eq!((header.cluster_id, header.member_id, header.raft_term), (7, 8, 3));

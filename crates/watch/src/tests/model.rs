@@ -86,7 +86,7 @@ fn run(seed: u64) -> Totals {
     panic!("seed {seed}: the hub never comes to rest");
 }
 
-/// A history that runs other steps before and after each scan.
+/// An event store that runs other random steps before and after each scan.
 struct Interleaved<'a> {
     apply: Apply,
     world: &'a Mutex<World>,
@@ -150,11 +150,11 @@ enum Expected {
 #[derive(Debug)]
 struct Watched {
     request: WatchCreateRequest,
-    /// The first revision that it must get.
+    /// The first revision that the watcher must receive.
     begin: i64,
     /// The last revision whose events the client has received.
     seen: i64,
-    /// Revision of its last response.
+    /// The header revision of the watcher's last response.
     header: i64,
     /// Events from the fragments of an incomplete response.
     partial: Vec<Event>,

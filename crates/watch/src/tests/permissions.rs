@@ -11,7 +11,7 @@ fn forbid_secret(server: &Server) {
         .wake_all();
 }
 
-/// The number of events and the reason for the cancellation in each waiting response.
+/// Drains the stream, and returns the event count and cancel reason of each response.
 fn take_responses(stream: &Stream) -> Vec<(usize, String)> {
     drain(stream)
         .into_iter()

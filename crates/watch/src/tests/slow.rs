@@ -456,7 +456,7 @@ fn the_record_that_a_restore_leaves_at_a_raised_revision_is_no_event() {
     assert_eq!(lines(&stream), ["0@2 created", "0@2 +a=2:2"]);
 }
 
-/// A history that runs `act` between the beginning of a round and its scan.
+/// An event store that runs `act` between the start of a catch-up round and its scan.
 struct During<F> {
     apply: Apply,
     act: Mutex<Option<F>>,
@@ -490,7 +490,7 @@ impl<F: FnOnce(&Apply) + Send> EventStore for During<F> {
     }
 }
 
-/// A round's events are sent by the same threads that serve requests.
+/// A round's output must be bounded, because its events are sent by the same threads that serve requests.
 #[test]
 fn a_round_gives_all_streams_together_no_more_than_its_share() {
     let mut server = Server::new();

@@ -34,7 +34,7 @@ impl SpilledBytes for Bytes {
     }
 }
 
-/// The budget has room for two values.
+/// Returns a server whose spill buffer fits two values in memory, and whose spill store fits `space` responses.
 fn server(space: usize) -> (Server, Arc<AtomicUsize>) {
     let server = Server::new();
     let space = Arc::new(AtomicUsize::new(space));

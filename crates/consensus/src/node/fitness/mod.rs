@@ -1,13 +1,13 @@
-//! Detects a leader that is unfit although its heartbeats arrive, and finds a better successor.
+//! Detects a leader that is unfit even though its heartbeats arrive, and finds a better successor.
 //!
 //! ```text
 //! the leader's ticks are late ───────────────────────────┬─> its heartbeats ask for offers
 //! a voter is stuck ──> the leader's large probes vanish ─┘                  │
 //!  TransferDecision <── offer, in the response <── a follower's large probes reach a quorum without the leader
 //! ```
-//! A leader transfers its leadership only to a follower that has offered to lead. So it stays if all members have the
-//! same problem, or if its peers run etcd. This module only decides; `stall.rs` acts. Times are counted in rounds. A
-//! round is an election timeout, and at least a second.
+//! A leader transfers leadership only to a follower that has offered to lead. It therefore remains leader if all
+//! members have the same problem, or if its peers run etcd. This module makes the decision, and `stall.rs` carries it
+//! out. Time is measured in rounds. A round lasts one election timeout, but at least one second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -27,19 +27,20 @@ const OFFER_REQUEST_ROUNDS: usize = 3;
 /// A successor's tick delay must be at most the leader's divided by this, and at most [`SUCCESSOR_LATENESS_MAX`].
 const SUCCESSOR_LATENESS_DIVISOR: u32 = 10;
 const SUCCESSOR_LATENESS_MAX: Duration = Duration::from_millis(20);
-/// Rounds in which a leader must get prompt offers, but no responses to its large probes.
+/// A leader resigns after this many rounds in which it receives prompt offers but no quorum responds to its large
+/// probes.
 const OFFERED_ROUNDS: u32 = 2;
 /// Rounds after which an offer request, an offer or a successful probe expires.
 const STALE_ROUNDS: u32 = 2;
 /// Rounds without probes after a quorum has answered them.
 const PROBE_COOLDOWN_ROUNDS: u32 = 3;
-/// Rounds for which a member that has resigned leaves campaigning to the others. It may have the longest log, and would
-/// win again.
+/// Number of rounds for which a member does not campaign after resigning. It may have the longest log, and would
+/// otherwise win again.
 const YIELD_ROUNDS: u32 = 4;
 /// Rounds for which a member that has resigned makes no offers, and does not try to resign again in the same term.
 const RESIGN_COOLDOWN_ROUNDS: u32 = 60;
-/// Rounds for which a successor keeps leading if it has the problem from the start. The cause is then the leader's
-/// workload, and not the machine.
+/// Number of rounds for which a successor keeps leading if it inherits its predecessor's problem. The cause is then the
+/// leader's workload rather than the machine.
 const INHERITED_ROUNDS: u32 = 600;
 
 /// Why a leader resigns.
@@ -63,7 +64,7 @@ pub(super) struct TickInput {
     pub(super) term: u64,
     pub(super) is_leader: bool,
     pub(super) leader: u64,
-    /// Whether this member votes and wants to lead.
+    /// Whether the local member is a voter, does not avoid leadership, and may campaign now.
     pub(super) is_willing: bool,
     pub(super) disk_wait_time: Duration,
     pub(super) applied: u64,
@@ -91,7 +92,7 @@ pub(super) struct Fitness {
     resigned_at: Option<Duration>,
 }
 
-/// How well this member keeps up.
+/// Measures how far the local member's ticks and apply lag behind.
 #[derive(Debug, Default)]
 struct TickStats {
     /// When the current round began, and the number of ticks since.
@@ -102,7 +103,7 @@ struct TickStats {
     commits: [u64; 2],
 }
 
-/// The last heartbeat that has asked for offers.
+/// The most recent heartbeat that requested leadership offers.
 #[derive(Debug, Clone, Copy)]
 struct OfferRequest {
     term: u64,
@@ -110,7 +111,7 @@ struct OfferRequest {
     received_at: Duration,
 }
 
-/// What a leader has seen in its term.
+/// The leader's observations during its current term.
 #[derive(Debug, Default)]
 struct LeaderState {
     term: u64,
@@ -119,7 +120,7 @@ struct LeaderState {
     requests_offers: bool,
     /// The leadership is not transferred before this time.
     stays_until: Duration,
-    /// The last time at which this leader had any trouble.
+    /// The last time at which this leader showed signs of being unfit.
     last_trouble_at: Duration,
 }
 
@@ -132,12 +133,13 @@ struct Follower {
     offer: Option<LeadershipOffer>,
 }
 
-/// A leader's check of its links. It lasts until a quorum has answered.
+/// A leader's check for packet loss on its links, which lasts until a quorum has responded to large probes.
 #[derive(Debug, Default)]
 struct LinkCheck {
     since: Duration,
     responded: BTreeSet<u64>,
-    /// Ticks in a row with a prompt offer. A pause of the leader adds none.
+    /// Number of consecutive ticks with a prompt offer. Counting ticks excludes any time for which the leader was
+    /// paused.
     offered_ticks: u32,
 }
 
@@ -334,7 +336,7 @@ impl Fitness {
         self.leading.as_ref().is_some_and(|leading| leading.requests_offers)
     }
 
-    /// The leader of `term` has asked for offers.
+    /// Records an offer request from the leader of `term`.
     pub(super) fn on_offer_request(&mut self, term: u64, asked: Duration, now: Duration) {
         self.offer_request = Some(OfferRequest { term, sent_at: asked, received_at: now });
     }
@@ -348,7 +350,7 @@ impl Fitness {
         })
     }
 
-    /// A follower has answered a heartbeat.
+    /// Records a follower's heartbeat response and any offer that it carries.
     pub(super) fn on_heartbeat_response(
         &mut self,
         peer: u64,

@@ -9,9 +9,9 @@ const fn ms(millis: u64) -> Duration {
 /// A scenario for three members. Member 0 is the first leader.
 #[derive(Clone, Copy)]
 struct Scene {
-    /// Milliseconds between two ticks, by member and leader.
+    /// Returns the tick interval in milliseconds, given a member and the current leader.
     period: fn(u64, u64) -> u64,
-    /// The result of a large probe between two members; None if it vanishes.
+    /// Returns the result of a large probe between two members, or `None` if the probe is lost.
     link: fn(u64, u64) -> Option<Option<Duration>>,
     round_trip: Duration,
     is_stuck: bool,
