@@ -149,15 +149,15 @@ pub(crate) fn check_inner(node: &Node, depth: usize) -> Result<()> {
 pub struct Entries<'d, S> {
     database: &'d Database<S>,
     path: Vec<CursorFrame>,
-    /// Pages that the cursor may still read. Without this limit, overlapping overflow pages would be read again and
-    /// again, and a small damaged file could take almost forever.
+    /// Number of pages that the cursor may still read. Without this limit, overlapping overflow pages would be reread
+    /// repeatedly, and a small corrupt file could take almost forever.
     pages_left: u64,
 }
 
 #[derive(Debug)]
 struct CursorFrame {
     node: Node,
-    /// Elements that the walk has passed.
+    /// Number of this node's elements that the cursor has visited.
     visited: usize,
     /// The exclusive upper bound of the keys in this page.
     upper: Option<Vec<u8>>,

@@ -47,7 +47,7 @@ impl<S: Source> Database<S> {
         self.meta.page_size
     }
 
-    /// Bytes of all pages in use, free ones included: what bbolt calls the size of a transaction.
+    /// Returns the total size of all pages, including free ones. bbolt calls this the transaction size.
     pub const fn size(&self) -> u64 {
         self.meta.pages * self.meta.page_size as u64
     }
@@ -60,7 +60,7 @@ impl<S: Source> Database<S> {
         &self.source
     }
 
-    /// Reads page `id` with its overflow pages.
+    /// Reads page `id` and its overflow pages. Returns the node and the number of pages it spans.
     pub(crate) fn node(&self, id: u64) -> Result<(Node, u64)> {
         let mut bytes = vec![0; self.meta.page_size as usize];
         let header = self.header(id, &mut bytes)?;

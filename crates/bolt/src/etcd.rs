@@ -52,9 +52,9 @@ pub mod meta {
     pub const CONF_STATE: &str = "confState";
     /// Version of the schema as text, `3.7.0`; absent before 3.6.
     pub const STORAGE_VERSION: &str = "storageVersion";
-    /// 17 bytes as in bucket `key`, sub revision 0: a compaction has begun.
+    /// Revision of the last compaction that was started. Encoded in 17 bytes as in bucket `key`, with sub revision 0.
     pub const SCHEDULED_COMPACT_REV: &str = "scheduledCompactRev";
-    /// Same encoding: the compaction has finished.
+    /// Revision of the last compaction that finished, in the same encoding.
     pub const FINISHED_COMPACT_REV: &str = "finishedCompactRev";
 }
 
@@ -73,7 +73,7 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Longest form in bytes.
+    /// Maximum encoded length in bytes.
     pub const BYTES_MAX: usize = 18;
 
     /// Parses an encoded revision.

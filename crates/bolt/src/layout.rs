@@ -18,9 +18,9 @@ use crate::error::{Error, Result};
 pub(crate) const HEADER_BYTES: usize = 16;
 /// Bytes of an element, in leaves and branches alike.
 pub(crate) const ELEMENT_BYTES: usize = 16;
-/// Bytes of a bucket's root and sequence.
+/// Size of a bucket header: root page ID and sequence number.
 pub(crate) const BUCKET_HEADER_BYTES: usize = 16;
-/// Bytes of a meta without its page header.
+/// Size of a meta page's contents, excluding the page header.
 pub(crate) const META_BYTES: usize = 64;
 /// Page flag of a branch page.
 pub(crate) const BRANCH: u16 = 0x01;

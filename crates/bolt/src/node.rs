@@ -9,7 +9,7 @@ use crate::layout::{
 /// A validated page: its elements are in bounds, in order and do not overlap.
 #[derive(Debug)]
 pub(crate) struct Node {
-    /// As in [`Error::Damaged`].
+    /// The page ID to report in [`Error::Damaged`].
     page: u64,
     bytes: Vec<u8>,
     leaf: bool,
@@ -64,7 +64,7 @@ impl Node {
         self.bytes.get(offsets.value..offsets.end).unwrap_or_default()
     }
 
-    /// Whether that value is a bucket.
+    /// Returns whether element `at` is a nested bucket.
     pub(crate) fn is_bucket(&self, at: usize) -> bool {
         self.leaf && u32_at(&self.bytes, HEADER_BYTES + at * ELEMENT_BYTES) & IS_BUCKET != 0
     }
@@ -74,7 +74,7 @@ impl Node {
         u64_at(&self.bytes, HEADER_BYTES + at * ELEMENT_BYTES + 8)
     }
 
-    /// The last element whose key is not above `key`, or else the first.
+    /// Returns the index of the last element whose key is at most `key`, or 0 if there is none.
     pub(crate) fn last_at_or_below(&self, key: &[u8]) -> usize {
         let mut low = 0;
         let mut high = self.count;

@@ -1,9 +1,9 @@
-//! Snapshot files: a database and, behind it, the SHA-256 of its bytes.
+//! Snapshot files: a bbolt database followed by its SHA-256.
 //!
 //! ```text
 //! database, a multiple of 512 bytes | 32 bytes of hash
 //! ```
-//! A file copied from a data directory has no hash.
+//! A database file copied from a data directory has no hash.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -45,7 +45,7 @@ pub const fn has_hash(length: u64) -> bool {
     length % SECTOR == HASH_BYTES as u64
 }
 
-/// Passes bytes on and hashes them.
+/// A writer that forwards all bytes and computes their SHA-256.
 pub struct HashingWriter<W> {
     out: W,
     hash: Context,

@@ -16,8 +16,8 @@ pub(crate) const PAGE_SIZE: usize = 4096;
 /// Minimum number of children of a branch. bbolt panics when it deletes from a page without siblings.
 const CHILDREN_MIN: usize = 2;
 
-/// A leaf with fewer pages than this may overflow further rather than leave much of its last page empty. Otherwise
-/// values of half a page or more would take up to twice their size.
+/// A leaf that spans fewer pages than this may grow by more overflow pages instead of leaving much of its last page
+/// empty. Otherwise values of half a page or more would take up to twice their size.
 const LEAF_PAGES_MAX: usize = 4;
 /// A leaf accepts another element if more than 1/n of it would stay empty.
 const SLACK_DIVISOR: usize = 8;
@@ -92,7 +92,7 @@ impl Node {
         self.length + ELEMENT_BYTES + key <= PAGE_SIZE
     }
 
-    /// Whether a leaf takes one more element.
+    /// Returns whether an element with these key and value lengths should be added to this leaf.
     const fn accepts(&self, key: usize, value: usize) -> bool {
         let pages = self.length.div_ceil(PAGE_SIZE);
         let empty = pages * PAGE_SIZE - self.length;
@@ -107,7 +107,7 @@ impl Node {
         self.elements.push(element);
     }
 
-    /// Takes the last element of a branch out again.
+    /// Removes and returns the last element of a branch, with its key.
     fn pop(&mut self) -> Option<(Element, Vec<u8>)> {
         let last = self.elements.pop()?;
         self.length -= ELEMENT_BYTES + last.key;

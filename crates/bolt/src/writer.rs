@@ -51,7 +51,7 @@ impl Layout {
     }
 }
 
-/// Takes buckets and their contents in ascending order.
+/// Builds a bbolt file from buckets and key-value pairs, which must be added in ascending order.
 #[derive(Debug)]
 pub struct Builder<W> {
     pages: PageWriter<W>,

@@ -60,7 +60,7 @@ impl Exchange {
         [member.join("member.etched"), wal.join("wal.etched"), self.snap.join("snap.etched")]
     }
 
-    /// Exports `source`, and sets the first marker.
+    /// Exports `source` to the staging directories and creates the `member.moving-out` marker.
     pub(crate) fn prepare(
         &self,
         source: &SourceDirectory,
@@ -69,7 +69,7 @@ impl Exchange {
     ) -> Result<(), ExportError> {
         self.remove_staged()?;
         source.write(&self.staged, ownership, progress).inspect_err(|_| {
-            // The first error is the one to report.
+            // Ignore a cleanup failure, so that the original error is reported.
             let _ = self.remove_staged();
         })?;
         for dir in self.backup_dirs().into_iter().chain([self.data_dir.join(MOVING_OUT)]) {

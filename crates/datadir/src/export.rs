@@ -144,7 +144,7 @@ pub enum ExportError {
         /// Term of the entry there.
         term: u64,
     },
-    /// The new directory has not passed the checks.
+    /// The exported directory failed validation.
     #[error("what was written for etcd does not fit together, nothing is left of it: {0}")]
     Unfit(Box<error::TakeOverError>),
     /// An I/O operation failed.
@@ -203,7 +203,7 @@ pub fn export_for(
         Ok(made)
     });
     if made.is_err() {
-        // The first error is the one to report.
+        // Ignore a cleanup failure, so that the original error is reported.
         let _ = RealDisk.remove_dir(dir);
     }
     drop(lock);
@@ -278,7 +278,7 @@ fn is_store_damage(marker: &Path) -> bool {
     read.is_ok() && start == PREFIX
 }
 
-/// Makes a directory and its missing parents. Those that exist keep their owners.
+/// Creates a directory and any missing parents, and applies `ownership` only to the newly created ones.
 fn create_owned(dir: &Path, ownership: &Ownership) -> Result<(), ExportError> {
     let place = paths::resolved(dir).map_err(io_error("open", dir))?;
     let first_new = place.ancestors().take_while(|dir| dir.symlink_metadata().is_err()).last();
@@ -298,7 +298,7 @@ fn check_empty(dir: &Path) -> Result<(), ExportError> {
     Err(ExportError::NotEmpty { dir: dir.to_owned() })
 }
 
-/// Gives the complete directory its final name.
+/// Renames the finished directory into place and fsyncs the rename.
 fn publish(unfinished: &Paths, out_dir: &Path) -> Result<(), ExportError> {
     let from = &unfinished.member;
     let to = Paths::below(out_dir, None).member;
@@ -407,7 +407,7 @@ impl SourceDirectory {
         Ok(())
     }
 
-    /// Writes and syncs everything, and checks it like a conversion from etcd.
+    /// Writes and fsyncs the etcd data directory, then validates it with the checks used for a conversion from etcd.
     pub(crate) fn write(
         &self,
         to: &Paths,

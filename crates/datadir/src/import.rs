@@ -57,7 +57,8 @@ pub enum ImportError {
 }
 
 impl From<etched_storage::Error> for ImportError {
-    /// The unfinished file is removed after an error, so a full disk needs no restart.
+    /// Marks an out-of-space error as recoverable. The unfinished file is removed after an error, so no restart is
+    /// needed.
     fn from(error: etched_storage::Error) -> Self {
         use etched_storage::Error::NoSpace;
         Self::Storage(match error {
@@ -142,7 +143,7 @@ pub struct Import<'scope, 'env> {
     pub lowers_version: bool,
     /// The next commit.
     pub commit: Commit,
-    /// Bytes of its records and rows.
+    /// Total size of the records and rows in `commit`.
     bytes: usize,
     /// Bytes of all records and rows so far.
     bytes_read: u64,

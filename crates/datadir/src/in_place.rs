@@ -84,7 +84,7 @@ pub fn convert(
             return finish_exchange(Some(source));
         }
         if let Err(error) = source.write(&Paths::inside(new.clone(), None), &ownership, progress) {
-            // The first error is the one to report.
+            // Ignore a cleanup failure, so that the original error is reported.
             let _ = RealDisk.remove_dir(&new);
             return Err(error);
         }

@@ -29,11 +29,11 @@ pub struct Offline {
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Offline {
-    /// Computes the response of HashKV at `revision` (0 is the last one) from the store's file at `file`. Reads all
-    /// records twice: for the index, and for the hash.
+    /// Computes the HashKV response at `revision` (0 means the latest) from the database file at `file`. Reads all
+    /// records twice: once to build the index and once to hash them.
     ///
     /// # Errors
-    /// [`StartError`]; for a missing revision, [`StartError::Store`].
+    /// [`StartError`]. A missing revision gives [`StartError::Store`].
     pub fn hash_kv(
         self,
         file: &Path,

@@ -65,8 +65,8 @@ pub struct Restore {
     pub members: BTreeMap<String, Vec<String>>,
     /// `--initial-cluster-token`, from which the IDs are derived.
     pub token: String,
-    /// Continue with a revision this much higher, and mark everything before it as compacted. None continues after the
-    /// last revision of the snapshot.
+    /// Raise the revision by this amount, and mark all earlier revisions as compacted. With `None`, the cluster
+    /// continues from the snapshot's last revision.
     pub bump_revision: Option<u64>,
 }
 
@@ -228,7 +228,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
             self.publish(plan, &unfinished, &initial_members(plan), term, close_store)
         });
         if made.is_err() {
-            // The first error is the one to report.
+            // Ignore a cleanup failure, so that the original error is reported.
             let _ = self.disk.remove_dir(&unfinished.member);
             if was_unfinished {
                 // Without this directory, the server would start as an empty cluster.
@@ -280,7 +280,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let mut indexing = Some(IndexLoader::default());
         let mut term = 0;
         import::fill(Some(&storage), Members::Replaced, &mut indexing, &mut read, |importer| {
-            // The check at the end needs this memory anyway.
+            // Do not limit the index: the final validation needs all of it in memory anyway.
             importer.limits.index_bytes = usize::MAX;
             contents.import_into(importer)?;
             term = importer.source_applied.term;
@@ -302,8 +302,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
         Ok((storage, term))
     }
 
-    /// Creates the log, calls `last`, and then gives the directory its final name. `last` must close the store, because
-    /// an SMB share does not rename a directory with open files.
+    /// Creates the WAL, calls `last`, and renames the directory into place. `last` must close the database file,
+    /// because an SMB share cannot rename a directory with open files.
     pub fn publish(
         &self,
         plan: &Restore,

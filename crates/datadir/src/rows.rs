@@ -18,7 +18,7 @@ use crate::buckets::{self, Sink};
 use crate::import::{Import, ImportError};
 use crate::snapshot::Error;
 
-/// Approximate bytes of a part.
+/// Approximate size of each chunk passed to `send`.
 const PART_BYTES: usize = 64 << 10;
 /// The longest key in etcd.
 const KEY_BYTES_MAX: usize = 32 << 10;
@@ -27,10 +27,10 @@ const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 const HEADER_BYTES: usize = 8;
 const CRC_BYTES: usize = 4;
 
-/// Passes the rows of `view` to `send`, part by part. Stops when `should_continue` returns false.
+/// Passes the rows of `view` to `send` in chunks. Stops when `should_continue` returns false.
 ///
 /// # Errors
-/// [`Error`], also that of `send`.
+/// [`Error`], including any error from `send`.
 pub fn write(
     view: &View,
     should_continue: &dyn Fn() -> bool,

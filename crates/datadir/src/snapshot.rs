@@ -42,17 +42,16 @@ pub enum Error {
 
 /// One part of the file.
 pub struct Part {
-    /// Bytes of the database after this part.
+    /// Number of database bytes that follow this part.
     pub remaining: u64,
     /// The data. The last part contains the hash.
     pub bytes: Vec<u8>,
 }
 
-/// Passes the contents of `view` as a database to `send`, part by part, and then its SHA-256. Returns the size of the
-/// database.
+/// Streams `view` to `send` as a bbolt database, followed by its SHA-256. Returns the size of the database.
 ///
 /// # Errors
-/// [`Error`], also that of `send`.
+/// [`Error`], including any error from `send`.
 pub fn write(view: &View, send: impl FnMut(Part) -> io::Result<()>) -> Result<u64, Error> {
     let (layout, _) = build_database(view, Release::OWN, &|| true, Builder::measure())?;
     write_measured(view, layout, send)
@@ -81,7 +80,7 @@ pub fn write_with_index(
     write_measured(view, measuring.builder.finish()?.0, send)
 }
 
-/// Fails before the hash is sent if the file does not have this layout.
+/// Streams the database and its hash. Fails before sending the hash if the output does not match `layout`.
 fn write_measured(
     view: &View,
     layout: Layout,

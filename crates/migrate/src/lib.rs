@@ -98,7 +98,7 @@ struct Copier<'t> {
     source: Source,
     target: Target,
     report: &'t mut (dyn FnMut(&str) + Send),
-    /// Set by an interrupt; None until the copy has caught up with the source.
+    /// Flag set by SIGINT. `None` until the copy has caught up with the source and the handler is installed.
     interrupted: Option<Arc<AtomicBool>>,
     /// Whether the source has ever responded.
     has_connected: bool,
@@ -106,7 +106,7 @@ struct Copier<'t> {
     restarts: u32,
 }
 
-/// The id of a lease and its granted TTL in seconds; None if it has expired.
+/// A lease ID and its granted TTL in seconds. The TTL is `None` if the lease has expired.
 type LeaseResponse = Result<(i64, Option<i64>), AttemptError>;
 
 /// The data of the source that the copy is checked against.
@@ -332,7 +332,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Gets the data that a watch does not report, and then the last changes.
+    /// Fetches the state that a watch does not report, and then copies the final changes.
     async fn final_sync(
         &mut self,
         session: &Session,

@@ -35,8 +35,8 @@ pub struct Copied {
     pub hash: etched_mvcc::KvHash,
     /// The source's revision after the copy completed, or `None` if the source did not respond.
     pub source_revision: Option<i64>,
-    /// Whether the source had changed by then without a new revision: users or roles, authentication enabled or
-    /// disabled, alarms, or new leases.
+    /// Whether the source's unversioned state had changed by then: users, roles, whether authentication is enabled,
+    /// alarms, or new leases.
     pub users_changed: bool,
 }
 
@@ -107,7 +107,7 @@ pub(super) enum AttemptError {
     Unauthenticated(String),
     /// The copy cannot be continued. The next attempt begins with a new snapshot.
     Restart(String),
-    /// Another attempt would not help.
+    /// A permanent error that a retry would not fix.
     Failed(CopyError),
 }
 

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::plan::{AttemptError, CopyError};
 
-/// The members of the source.
+/// A client for the source cluster.
 pub(super) struct Source {
     client: Client,
 }
@@ -116,7 +116,7 @@ impl Session {
         Ok(())
     }
 
-    /// The hash of this member's keys at its present revision.
+    /// Returns the connected member's HashKV at its current revision.
     pub(super) async fn hash(&self) -> Result<KvHash, AttemptError> {
         // Do not pass an explicit revision: etcd could return a hash cached at a compaction, which covers keys that no
         // longer exist.

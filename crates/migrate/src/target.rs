@@ -70,7 +70,7 @@ pub(super) struct Target {
     leases: BTreeMap<i64, i64>,
     /// The leases in the source's most recent lease list.
     listed: BTreeSet<i64>,
-    /// The leases in all lists and changes since [`Self::forget_leases`], including those that have ended.
+    /// Every lease seen in a lease list or watch event since [`Self::forget_leases`], including those that have ended.
     seen: BTreeSet<i64>,
     checkpointed: Instant,
     /// Whether there are changes after the last checkpoint.
@@ -258,7 +258,7 @@ impl Target {
         Ok(self.storage().commit(commit, durability).map_err(ImportError::from)?)
     }
 
-    /// Sets the leases that the source has.
+    /// Records the source's current lease list, and drops the TTLs of leases that are not in it.
     pub(super) fn retain_leases(&mut self, leases: &[i64]) {
         self.listed = leases.iter().copied().collect();
         self.seen.extend(leases);
@@ -328,8 +328,8 @@ impl Target {
         Ok(self.disk().publish(&self.plan, &self.unfinished, &members, 0, last)?)
     }
 
-    /// Adds the leases that ended at the source after the last change, and whose keys the copy therefore still has.
-    /// Without a lease, these keys would never expire.
+    /// Returns a commit that adds the leases which ended at the source after the last copied change. The copy still
+    /// holds their keys, which would never expire without a lease.
     fn ended_leases(&self, attachments: &[Attachment]) -> Commit {
         let attached: BTreeSet<i64> = attachments.iter().map(|key| key.lease).collect();
         let ended = attached.intersection(&self.seen).filter(|id| !self.leases.contains_key(id));

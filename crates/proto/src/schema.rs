@@ -19,7 +19,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
 pub struct Schema {
     messages: Vec<Message>,
     enums: Vec<Vec<(String, i32)>>,
-    /// By `package.Service/Method`.
+    /// Methods, keyed by `package.Service/Method`.
     methods: HashMap<String, Method>,
 }
 
@@ -51,7 +51,7 @@ pub struct Field {
     pub oneof: Option<usize>,
 }
 
-/// Types that etcd's messages have.
+/// The protobuf field types that etcd's messages use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each is the protobuf type of that name")]
 pub enum Kind {
@@ -105,12 +105,12 @@ impl Schema {
         paths.into_iter()
     }
 
-    /// The message called `name`, package included.
+    /// Looks up a message by its fully qualified name.
     pub fn find(&self, name: &str) -> Option<MessageId> {
         self.messages.iter().position(|message| message.name == name).map(MessageId)
     }
 
-    /// A message.
+    /// Returns the message with this ID.
     pub fn message(&self, id: MessageId) -> &Message {
         &self.messages[id.0]
     }
@@ -223,7 +223,7 @@ impl Method {
     }
 }
 
-/// Everything that has a name, before references to it are resolved.
+/// All named messages and enums, collected before type references are resolved.
 #[derive(Default)]
 struct SymbolTable<'a> {
     /// Types by fully qualified name, with the leading dot that type references use.

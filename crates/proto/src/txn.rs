@@ -29,16 +29,16 @@ const REQUEST_TXN: u32 = 4;
 /// Decodes a transaction that is nested at most [`DEPTH_MAX`] deep.
 ///
 /// # Errors
-/// The bytes are no `TxnRequest`, or one that is nested deeper.
+/// The bytes are not a valid `TxnRequest`, or the nesting is too deep.
 pub fn decode(body: Bytes) -> Result<TxnRequest, DecodeError> {
     if depth(&body) > DEPTH_MAX { Err(malformed()) } else { decode_unbounded(body) }
 }
 
-/// Decodes a transaction of any depth, such as one from the log. The calling thread needs a stack that is large enough
+/// Decodes a transaction of any depth, such as one from the raft log. The calling thread's stack must be large enough
 /// for the recursion.
 ///
 /// # Errors
-/// The bytes are no `TxnRequest`.
+/// The bytes are not a valid `TxnRequest`.
 pub fn decode_unbounded(mut body: Bytes) -> Result<TxnRequest, DecodeError> {
     let mut txn = TxnRequest::default();
     merge(&mut txn, &mut body)?;

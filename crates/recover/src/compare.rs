@@ -36,7 +36,7 @@ pub struct Comparison {
 pub enum Note {
     /// The directory has a higher revision than the most advanced one, but only because of uncommitted entries.
     NeverCommitted(usize),
-    /// It was written later than the most advanced one.
+    /// The directory was modified later than the most advanced one.
     WrittenLater(usize),
     /// Both directories belong to the same member.
     SameMember(usize, usize),
@@ -49,9 +49,9 @@ pub enum Note {
 /// Why the directories cannot be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Incomparable {
-    /// These two belong to different clusters.
+    /// The two directories belong to different clusters.
     Clusters(usize, usize),
-    /// These two have the same cluster ID, but their logs contradict each other.
+    /// The two directories have the same cluster ID, but their logs contradict each other.
     Histories(usize, usize),
 }
 
@@ -181,7 +181,8 @@ mod tests {
     use crate::directory::Position;
     use crate::log::Terms;
 
-    /// A member of a cluster of three whose log has these terms from index 1 on. Each entry is a write.
+    /// Returns the directory of a member of a three-member cluster. `terms` lists the term of each entry from index 1
+    /// on, and each entry is a write.
     fn member(member_id: u64, terms: &[u64], committed: u64) -> Directory {
         let entries = terms.iter().zip(1..).map(|(term, index)| etched_consensus::Entry {
             term: *term,
@@ -262,7 +263,7 @@ mod tests {
         let of_four = Directory { voters: vec![[1, 2, 3, 4].into()], ..one.clone() };
         let four = compare(&[of_four.clone(), member(2, &[1, 1], 2)]).expect("one cluster");
         assert!(!four.may_miss_writes);
-        // The removal of two of them may not have been committed.
+        // The removal of two voters may not have been committed.
         let removed = Directory { voters: vec![[1, 3, 4].into(), [1].into()], ..one };
         let found = compare(&[removed]).expect("one cluster");
         assert_eq!((found.missing, found.may_miss_writes), (vec![3, 4], true));

@@ -42,16 +42,16 @@ pub enum MemberRole {
     Voter,
     /// A non-voting member.
     Learner,
-    /// It was removed.
+    /// The member was removed from the cluster.
     Removed,
-    /// Its log ends before the entry that adds it.
+    /// The member's log ends before the entry that adds the member.
     Unknown,
 }
 
 /// An alarm of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Alarm {
-    /// The data of this member differs from that of the others. 0 if the cluster could not tell which member is wrong.
+    /// This member's data differs from its peers'. The ID is 0 if the cluster could not tell which member is wrong.
     Corrupt(u64),
     /// This member has reached its quota.
     NoSpace(u64),
@@ -98,9 +98,9 @@ pub struct Directory {
     pub damage: Option<String>,
     /// The alarms of the cluster at the end of the log.
     pub alarms: Vec<Alarm>,
-    /// Revision after the last entry.
+    /// The store revision after applying all entries in the log.
     pub revision: i64,
-    /// Time of the last write to a file of the log; a copy may have the time of copying.
+    /// Last modification time of the WAL files. For a copied directory, this may be the time of the copy.
     pub modified_at: Option<SystemTime>,
     /// Index and revision of the store, without the later entries of the log.
     pub(crate) store: (u64, i64),
@@ -128,7 +128,7 @@ impl Directory {
         Ok(OpenDirectory::open(path, false)?.describe(path, false))
     }
 
-    /// A revision up to which all changes are committed, even if the last `uncertain_entries` entries are not.
+    /// Returns a revision up to which all changes are committed, even if the last `uncertain_entries` entries are not.
     pub fn committed_revision(&self, uncertain_entries: u64) -> i64 {
         // The store has only committed entries. No entry raises the revision by more than one.
         self.revision.saturating_sub_unsigned(uncertain_entries).max(self.store.1)
@@ -145,7 +145,7 @@ impl Directory {
         self.changes.get(&revision) == Some(&hash)
     }
 
-    /// The name of a member, or its id if it has none.
+    /// Formats a member as its name and ID, or only its ID if it has no name.
     pub fn member_name(&self, id: u64) -> String {
         let name = self.names.get(&id).filter(|name| !name.is_empty());
         name.map_or_else(|| format!("{id:x}"), |name| format!("{name} ({id:x})"))

@@ -28,12 +28,12 @@ pub enum ReadError {
     /// The member never received an entry.
     #[error("its member has never received any data")]
     NoData,
-    /// The store has had no checkpoint, and the log was not read.
+    /// The database file has never been checkpointed, and the WAL was not read.
     #[error(
         "its store is still empty: all data that its member had is only in the write-ahead log, member/wal"
     )]
     OnlyInLog,
-    /// The database belongs to an old or a future release.
+    /// The database was written by an unsupported etcd release.
     #[error("its database is not of etcd 3.5 to 3.8, and not of etched")]
     Version,
     /// A snapshot of the leader replaced the log, and the store is missing or older.
@@ -115,7 +115,7 @@ pub enum RecoverError {
     /// The directory cannot be read again.
     #[error(transparent)]
     Directory(#[from] ReadError),
-    /// A server was started on the directory and stopped again.
+    /// The directory changed after the comparison, for example because a server ran on it.
     #[error("it has changed since it was compared with the others")]
     Changed,
     /// The new directory would be inside this source directory.

@@ -95,7 +95,7 @@ fn last_write(dir: &Path) -> Result<Option<SystemTime>, ReadError> {
 /// The terms of the entries in a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Terms {
-    /// The first index of each term, and the term.
+    /// The first index and the term of each run of entries with the same term.
     begins: Vec<(u64, u64)>,
     /// The last index.
     pub(crate) last: u64,

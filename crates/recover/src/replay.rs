@@ -27,15 +27,15 @@ pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state at the end of the log.
 pub(crate) struct Replayed {
-    /// Revision of the store before the first of the entries.
+    /// The store revision before replay.
     pub(crate) store_revision: i64,
-    /// Revision after the last one.
+    /// The store revision after replay.
     pub(crate) revision: i64,
     pub(crate) cluster: Cluster,
     /// The final voter set. If the last membership changes may be uncommitted, this also holds the set before each of
     /// them, because the old voters may have carried on.
     pub(crate) voters: Vec<BTreeSet<u64>>,
-    /// The alarms at the end, with their rows.
+    /// The alarms that are active after replay, each with its row key.
     pub(crate) alarms: Vec<(Bytes, AlarmMember)>,
     /// The effect of the entries on the store.
     pub(crate) changes: Commit,

@@ -21,9 +21,9 @@ pub(crate) const REVISION_BYTES: usize = 16;
 const ROW_HEAD: usize = 4;
 const FLAG_TOMBSTONE: u8 = 1;
 const FLAG_COMPRESSED: u8 = 2;
-/// The record is in [`parts`](crate::parts). No other flag is set then.
+/// Marks a record that is split into [`parts`](crate::parts). No other flag is set on such a record.
 const FLAG_SPLIT: u8 = 4;
-/// Checksum, flags and number of parts before the rest of a split record.
+/// Size of a split record's header: checksum, flags and part count.
 pub(crate) const SPLIT_HEAD: usize = 7;
 
 /// The table of etched's own rows. The other tables have the names of etcd's buckets.
@@ -209,12 +209,12 @@ pub(crate) struct FileState {
     pub(crate) counts: Counts,
     /// Key and value bytes of all records as stored.
     pub(crate) record_bytes: u64,
-    /// The same for all other tables together.
+    /// Key and value bytes of the rows of all other tables.
     pub(crate) row_bytes: u64,
     /// Stored in a separate row.
     pub(crate) index: IndexState,
     pub(crate) pages: crate::page_count::PageCount,
-    /// See [`Sizes::received_bytes`](crate::Sizes::received_bytes). It is not in the file.
+    /// See [`Sizes::received_bytes`](crate::Sizes::received_bytes). Not persisted.
     pub(crate) received_bytes: u64,
 }
 
@@ -244,7 +244,7 @@ impl FileState {
         out
     }
 
-    /// Decodes the state. The checksum of `bytes` is already verified. None if they are not a state.
+    /// Decodes the state, or returns `None` if `bytes` is malformed. The caller has already verified the checksum.
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<Self> {
         let mut take = || {
             let (head, rest) = bytes.split_first_chunk::<8>()?;

@@ -35,7 +35,7 @@ impl EncodedCommit {
     }
 }
 
-/// A record on its way into the file.
+/// A record to be appended to the database file, either plain or already encoded.
 #[derive(Clone, Copy)]
 pub(crate) enum NewRecord<'a> {
     Plain { tombstone: bool, bytes: &'a [u8] },

@@ -1,4 +1,4 @@
-//! The errors of the store's file, each as one line for the operator.
+//! Errors of the database file. Each one displays as a single line for the operator.
 
 use std::io;
 
@@ -46,7 +46,7 @@ pub enum Error {
         /// What it seems to be.
         what: String,
     },
-    /// The contents contradict themselves: a checksum, a count, or the structure of the tree.
+    /// The file is corrupt: a checksum, a row count or the tree structure is wrong.
     #[error("database file {file} is damaged: {what}")]
     Damaged {
         /// Path of the file.
@@ -75,7 +75,7 @@ pub enum Error {
         /// The error.
         source: io::Error,
     },
-    /// An earlier write or read failed; the handle refuses everything since.
+    /// An earlier read or write failed, so the handle rejects all further operations.
     #[error("database file {file} is closed to further use after an earlier failure: {first}")]
     Stopped {
         /// Path of the file.
@@ -83,7 +83,7 @@ pub enum Error {
         /// The first failure.
         first: String,
     },
-    /// A commit was not in the order of the log. This is an error of the caller. Nothing was written.
+    /// The caller passed a commit that is out of raft log order. Nothing was written.
     #[error(
         "database file {file}: {what} {}.{} is not above the last one, {}.{}",
         .next.main, .next.sub, .last.main, .last.sub
@@ -101,7 +101,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the disk is full and the file still usable. Then the server raises alarm NOSPACE and does not stop.
+    /// Returns whether the disk is full. The `usable` field of the error says whether the file can still be used.
     pub const fn is_no_space(&self) -> bool {
         matches!(self, Self::NoSpace { .. })
     }

@@ -49,7 +49,7 @@ const NOT_CLOSED: u8 = 2;
 /// bbolt's meta page has this after its 16-byte page header.
 const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAEDu32.to_le_bytes();
 
-/// Whether these are the first bytes of a store that its writer has not closed.
+/// Returns whether `head` is the start of a database file that was not closed cleanly.
 pub fn is_unclosed(head: &[u8]) -> bool {
     matches!(head.strip_prefix(REDB_MAGIC), Some([flags, ..]) if flags & NOT_CLOSED != 0)
 }
@@ -62,7 +62,7 @@ pub(crate) struct OpenFile {
     pub(crate) pages: PageChecker,
     pub(crate) guard: Arc<ErrorGuard>,
     pub(crate) device: Option<Arc<Device>>,
-    /// None if the file is synced inside of transactions.
+    /// Schedules fsyncs between transactions. `None` if the file is synced inside transactions instead.
     early_syncs: Option<EarlySyncs>,
     /// Whether the previous writer had left the file unclosed.
     pub(crate) was_unclosed: bool,
@@ -100,8 +100,8 @@ impl OpenFile {
                 .is_main()
                 .map_err(|error| guard.io("look whether it is there still", error))?
             {
-                // The last owner of the lock has just replaced this file, and may have truncated it. The caller must
-                // open the new one.
+                // The previous lock holder has just replaced this file, and may have truncated it. The caller must open
+                // the new file.
                 return Err(Error::InUse { file: guard.file() });
             }
             let mut file = file?;
@@ -115,7 +115,7 @@ impl OpenFile {
         })
     }
 
-    /// Creates a file with all tables, still empty, at the path of the copy.
+    /// Creates a database file with empty tables at the medium's temporary (copy) path.
     pub(crate) fn create(
         medium: &dyn Medium,
         guard: &Arc<ErrorGuard>,
@@ -362,7 +362,7 @@ pub(crate) fn put_format(write_txn: &WriteTransaction) -> std::result::Result<()
     Ok(())
 }
 
-/// Writes the state row, and that of the saved index if there has ever been one.
+/// Writes the state row. Also writes the saved index's metadata row, if an index was ever saved.
 pub(crate) fn put_state(
     write_txn: &WriteTransaction,
     state: &FileState,
@@ -395,7 +395,7 @@ pub(crate) fn append_records<'a>(
     let mut records = records.peekable();
     let mut stored = Vec::new();
     let mut part_bytes = 0;
-    // Most commits need no parts, and do not open their table.
+    // Most commits contain no record large enough to split, so avoid opening the parts table.
     let is_small = |(_, record): &(_, NewRecord<'_>)| record.len() <= parts::ROW_BYTES_MAX / 2;
     while let Some((revision, record)) = records.next_if(is_small) {
         record.encode(revision, &mut stored);

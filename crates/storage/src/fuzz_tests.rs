@@ -18,8 +18,8 @@ fn fuzzed_records_and_rows_are_what_was_stored_or_refused() {
     encode_record(&mut tombstone, at, true, b"abc");
     encode_record(&mut packed, at, false, &b"abc".repeat(300));
     let seeds = [put, tombstone, packed, encode_row("lease", b"key", b"value")];
-    // A block of LZ4 can have 255 times its bytes when unpacked. This test has three copies, one of them with space for
-    // the largest result.
+    // An LZ4 block can expand to 255 times its size. This test holds three copies, one of them sized for the largest
+    // result.
     Target::new(env!("CARGO_MANIFEST_DIR"), "rows").seeds(seeds).memory(64 << 10, 800).run(
         |input| {
             if let Ok(value) = decode_row("lease", b"key", input) {
@@ -40,8 +40,8 @@ fn fuzzed_records_and_rows_are_what_was_stored_or_refused() {
 fn record(at: Revision, stored: &[u8]) -> u64 {
     match decode_record(at, stored, &mut Vec::new()) {
         Ok(RawRecord { tombstone, bytes }) => {
-            // A record can have several packed forms, and another version of etched may have packed it when this one
-            // does not.
+            // A record has several valid stored forms: another version of etched may compress a record that this
+            // version does not.
             let mut again = Vec::new();
             let mut space = Vec::new();
             encode_record(&mut again, at, tombstone, bytes);

@@ -42,7 +42,7 @@ fn panic_error(file: &str, payload: &(dyn Any + Send)) -> Error {
 pub(crate) struct ErrorGuard {
     file: Arc<str>,
     first_failure: OnceLock<String>,
-    /// The first failure that shows wrong or unreadable bytes.
+    /// The first failure that indicates corrupt or unreadable data.
     pub(crate) damage: OnceLock<String>,
     /// Set if a write or a sync has failed on a full volume.
     pub(crate) out_of_space: OnceLock<()>,
@@ -62,7 +62,7 @@ impl ErrorGuard {
         self.file.to_string()
     }
 
-    /// Runs `call`, which goes into redb, and makes a panic in it an error.
+    /// Runs `call`, which uses redb, and converts a panic into an error.
     pub(crate) fn run<T>(&self, call: impl FnOnce() -> Result<T>) -> Result<T> {
         let before = CURRENT_FILE.replace(Some(Arc::clone(&self.file)));
         let result = catch_unwind(AssertUnwindSafe(call));

@@ -10,7 +10,7 @@ pub(crate) struct IndexExtent {
     /// The index includes all changes up to this revision.
     pub(crate) through: Revision,
     pub(crate) blocks: Range<u64>,
-    /// The first row of removals, and [`IndexState::changed`], when it was begun.
+    /// The next removal row number, and the value of [`IndexState::changed`], when saving of this index began.
     pub(crate) first_removals: u64,
     pub(crate) changed: u64,
 }
@@ -18,7 +18,7 @@ pub(crate) struct IndexExtent {
 /// The state of the key index table.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct IndexState {
-    /// The numbers of the blocks, and of the rows of removals.
+    /// Row number ranges of the block rows and of the removal rows.
     pub(crate) rows: [Range<u64>; 2],
     /// Bytes of all rows.
     pub(crate) bytes: u64,

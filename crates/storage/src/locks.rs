@@ -1,6 +1,6 @@
 //! Passes the file locks of redb through a backend that wraps another one.
 
-/// Implements the lock functions of a backend by those of the backend in a field.
+/// Implements a backend's lock methods by delegating to the backend in the given field.
 macro_rules! locks_of {
     ($field:ident) => {
         $crate::locks::locks_of!(

@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-/// The shortest WAL segment fits into this many bytes.
+/// Space needed for the smallest WAL segment, in bytes.
 pub(crate) const LOG_FILE_BYTES: u64 = 5 << 20;
 
 /// Bytes that the file at `path` takes on the disk.
@@ -34,7 +34,7 @@ pub(crate) fn resize(path: &Path, wanted: u64, creates: bool) -> io::Result<()> 
     Ok(())
 }
 
-/// Frees a part of the [margin's file](crate::Options::margin_file), for a start that lacks space. Returns whether
+/// Frees part of the [margin file](crate::Options::margin_file) when startup runs out of disk space. Returns whether
 /// anything was freed.
 pub fn release_margin(path: &Path) -> bool {
     let allocated = allocated_bytes(path);

@@ -127,11 +127,11 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// The operating system's.
     fn discard_copy(&self) -> io::Result<()>;
 
-    /// Opens the main file for writing. Its space stays in use until the result is dropped, even if the file has lost
-    /// its name. None for a medium that frees space without any cost.
+    /// Opens the main file for writing, so that its space stays allocated until the handle is dropped, even after an
+    /// unlink. Returns `None` if freeing space is cheap on this medium.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Any I/O error.
     fn keep_main_open(&self) -> io::Result<Option<Box<dyn ReplacedFile>>> {
         Ok(None)
     }
@@ -142,7 +142,8 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// The operating system's.
     fn install_copy(&self) -> io::Result<()>;
 
-    /// After [`install_copy`](Self::install_copy) has failed: whether the main path certainly still names the old file.
+    /// Returns whether the main path is known to still refer to the old file after [`install_copy`](Self::install_copy)
+    /// failed.
     fn is_old_file_in_place(&self) -> bool {
         false
     }
@@ -155,7 +156,8 @@ pub trait Medium: Debug + Send + Sync + 'static {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Reserves this many bytes against other programs, if the medium can. 0 releases them.
+    /// Reserves `bytes` of disk space so that other programs cannot use it, if the medium supports that. Pass 0 to
+    /// release the reservation.
     fn reserve(&self, _bytes: u64) {}
 
     /// Returns the number of bytes currently reserved.
@@ -178,7 +180,7 @@ pub(crate) struct FileMedium {
     device: Arc<Device>,
     /// Device and inode number of the most recently opened file.
     opened: Mutex<Option<(u64, u64)>>,
-    /// The same for the file that was opened or installed last.
+    /// Device and inode number of the file that was most recently opened or installed.
     current: Mutex<Option<(u64, u64)>>,
     pub(crate) margin: Option<PathBuf>,
     /// Set once the margin file has been allocated. It is never recreated afterwards, as that could make `rm -r` of the

@@ -7,9 +7,9 @@ use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
 
 /// Shorter records are not packed, because many of them share a page anyway.
 const BYTES_MIN: usize = 512;
-/// A record is packed only if it gets shorter by at least this part (an eighth).
+/// A record is compressed only if that saves at least 1/n of its size.
 const MIN_SAVING_DIVISOR: usize = 8;
-/// Bytes of the record's length, which comes before its block.
+/// Size of the uncompressed-length prefix that precedes the LZ4 block.
 const LENGTH_BYTES: usize = 4;
 /// An LZ4 block decompresses to at most this many times its length.
 const RATIO_MAX: usize = 255;

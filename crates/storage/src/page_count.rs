@@ -9,7 +9,7 @@ const CHANGED_BYTES_MIN: u64 = 256 << 10;
 /// The overhead of densely filled pages is the bytes of their rows divided by this.
 const OVERHEAD_DIVISOR: u64 = 24;
 
-/// The pages of our tables.
+/// Space used by the pages of all tables.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PageUsage {
     pub(crate) bytes: u64,
@@ -17,14 +17,14 @@ pub(crate) struct PageUsage {
     pub(crate) reclaimable: u64,
 }
 
-/// The last count. It is not in the file.
+/// The result of the most recent page count. Not persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct PageCount {
     /// Bytes of the pages that rows did not occupy. None before the first count.
     overhead: Option<u64>,
     /// The part of the overhead that defragmentation would reclaim.
     reclaimable: u64,
-    /// Bytes of the rows that were added since, plus those of the rows that were removed.
+    /// Total size of the rows added or removed since the count.
     pub(crate) changed: u64,
 }
 
@@ -42,9 +42,9 @@ impl PageCount {
         }
     }
 
-    /// Bytes of the pages in use, if the rows now have `rows` bytes.
+    /// Estimates the size of the pages in use, given that the rows now total `rows` bytes.
     pub(crate) fn in_use(self, rows: u64) -> u64 {
-        // redb merges a leaf of which less than a third is left.
+        // redb merges a leaf that is less than a third full.
         self.overhead.map_or(dense_bytes(rows), |overhead| rows + overhead.min(3 * rows))
     }
 
@@ -53,7 +53,7 @@ impl PageCount {
         self.in_use(rows).saturating_sub(self.reclaimable).max(rows)
     }
 
-    /// The changed bytes if a count is due, and otherwise 0.
+    /// Returns the number of changed bytes if a recount is due, and 0 otherwise.
     pub(crate) fn overdue_bytes(self, rows: u64) -> u64 {
         let changed = if self.overhead.is_some() { self.changed } else { rows };
         if changed > CHANGED_BYTES_MIN.max(self.in_use(rows) / RECOUNT_DIVISOR) {

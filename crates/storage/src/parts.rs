@@ -53,8 +53,8 @@ pub(crate) fn key(revision: Revision, number: u16) -> [u8; KEY_BYTES] {
     key
 }
 
-/// Passes the parts of `stored` to `append`, and replaces it by its row in table `key`. Returns the bytes that the parts
-/// take.
+/// Passes the parts of `stored` to `append`, and replaces `stored` with the row for table `key`. Returns the total size
+/// of the parts.
 pub(crate) fn split(
     revision: Revision,
     stored: &mut Vec<u8>,

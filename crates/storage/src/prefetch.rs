@@ -9,7 +9,8 @@ const ALL_HELPERS_MAX: usize = 64;
 
 static HELPERS: AtomicUsize = AtomicUsize::new(0);
 
-/// Calls `read` for each item. Helpers start only when it returns true, which means that it has waited for the disk.
+/// Calls `read` for each item. `read` returns true if it had to wait for the disk, and helper threads start only after
+/// that happens.
 pub(crate) fn read_all<T: Sync>(items: &[T], read: impl Fn(&T) -> bool + Sync) {
     let Some(missed) = items.iter().position(&read) else { return };
     let next = AtomicUsize::new(missed + 1);

@@ -31,7 +31,7 @@ const BLOCK: u64 = 4096;
 pub(crate) struct ReadOnlyMedium {
     files: FileMedium,
     main: PathBuf,
-    /// The file that was opened last, if this process may not write to it.
+    /// Metadata of the most recently opened file, if this process lacks write access to it.
     read_only: Mutex<Option<Metadata>>,
 }
 
@@ -131,7 +131,8 @@ impl StorageBackend for ReadOnlyFile {
         if (start, end) != (Bound::Unbounded, Bound::Unbounded) {
             return Err(BackendError::Unsupported);
         }
-        // This keeps a server out too. NFS gives an exclusive lock only on a file that is open for writing.
+        // A shared lock is enough to keep a server out. NFS grants an exclusive lock only on a file that is open for
+        // writing.
         match self.0.try_lock_shared() {
             Ok(()) => Ok(true),
             Err(TryLockError::WouldBlock) => Ok(false),

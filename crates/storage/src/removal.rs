@@ -75,9 +75,9 @@ struct Removed {
 #[derive(Default)]
 struct Run {
     removed: Vec<Removed>,
-    /// The rows that stay, each with the length of its value.
+    /// Revision and value length of each row that is kept.
     kept: Vec<(Revision, usize)>,
-    /// Their values, one after the other.
+    /// The concatenated values of the kept rows.
     values: Vec<u8>,
 }
 
@@ -114,7 +114,7 @@ impl Run {
                 continue;
             }
             gap_bytes += ROW_HEAD_BYTES + value.len();
-            // Rows of several pages are from older formats, and share no leaf.
+            // Multi-page rows come from older formats and never share a leaf.
             if revision > wanted || gap_bytes > GAP_BYTES || value.len() > ROW_BYTES_MAX {
                 break;
             }
@@ -125,7 +125,7 @@ impl Run {
         Ok(count.max(1))
     }
 
-    /// The leaves that the kept rows fill.
+    /// Returns the number of leaves needed for the kept rows.
     fn pages(&self) -> usize {
         let mut pages = 0;
         let mut free = 0;

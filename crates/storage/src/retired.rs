@@ -31,12 +31,12 @@ impl RetiredFile {
         Self { file, readers, is_exclusive: false }
     }
 
-    /// Whether a view of this process still reads it.
+    /// Returns whether a view in this process still reads the file.
     pub fn has_views(&self) -> bool {
         self.readers.strong_count() > 0
     }
 
-    /// Whether this process or another one still reads it, or could.
+    /// Returns whether this process or another one may still be reading the file.
     pub fn has_readers(&self) -> bool {
         let is_open =
             || self.file.as_ref().is_some_and(|file| !file.is_only_handle().unwrap_or(true));

@@ -73,7 +73,7 @@ impl IndexState {
         Ok(())
     }
 
-    /// The rows of this kind that come before those of any index.
+    /// Returns the numbers of the rows of this kind that precede every live index.
     fn stale(&self, kind: RowKind) -> Range<u64> {
         let Range { start, end } = self.rows[kind as usize];
         match (self.saved.as_ref().or(self.saving.as_ref()), kind) {

@@ -24,8 +24,8 @@ use crate::{
     view::{GapCheck, View},
 };
 
-/// Main revisions that a thread claims at a time. A thread may still have this many to read after the others have
-/// ended.
+/// Number of main revisions that a thread claims at a time. It also bounds the work left to one thread after the others
+/// finish.
 const CLAIM_REVISIONS: i64 = 1024;
 
 /// A range of main revisions for one thread.
@@ -126,7 +126,7 @@ impl View {
         let read = thread::scope(|scope| {
             let (first, others) = parts.split_first_mut().expect("a scan has a part");
             let others = others.iter_mut().zip(1..);
-            // If the system refuses a thread, the others read its share.
+            // If a thread cannot be spawned, the other threads read its share.
             let others = others.filter_map(|(part, thread)| {
                 let read = move || self.read(plan, start, thread, *part);
                 thread::Builder::new().spawn_scoped(scope, read).ok()

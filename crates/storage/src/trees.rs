@@ -33,11 +33,11 @@ const COMMITS: [usize; 2] = [64, 192];
 /// Header flags: the second slot holds the latest commit; that commit was synced before the header pointed to it.
 const SECOND_COMMIT: u8 = 1;
 const TWO_PHASES: u8 = 4;
-/// The flag of a file that is open.
+/// Header flag that is set while the file is open.
 const NEEDS_RECOVERY: u8 = 2;
-/// The first byte of a commit.
+/// The redb file format version, stored in the first byte of a commit slot.
 const FILE_FORMAT: u8 = 3;
-/// The first byte in the description of a table whose values contain no further trees.
+/// Table type (the first byte of a table definition) of a table whose values contain no nested trees.
 const PLAIN_TABLE: u8 = 3;
 /// Offsets in a commit slot: the flag that says whether a tree has a root, and the root.
 const USER_TABLES: (usize, usize) = (1, 8);
@@ -47,14 +47,15 @@ const TABLE_ROOT: (usize, usize) = (9, 10);
 const KEY_WIDTH: usize = 42;
 const VALUE_WIDTH: usize = 47;
 
-/// The first byte of a page.
+/// Page types, stored in the first byte of a page.
 const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
 
 /// The table of records, and redb's table of pages that only older readers still need.
 const RECORDS: &[u8] = b"key";
 const UNREACHABLE_PAGES: &[u8] = b"data_pages_unreachable";
-/// The tables of redb whose meaning is known. Another one, such as that of savepoints, may keep further pages in use.
+/// The redb system tables that this module understands. Any other one, such as the savepoint table, may keep more pages
+/// in use.
 const KNOWN_TABLES: [&[u8]; 4] =
     [UNREACHABLE_PAGES, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
 /// A count samples one pair of adjacent leaves for every this many leaves of records.
@@ -93,7 +94,8 @@ pub(crate) fn verify(
     .map(drop)
 }
 
-/// For each block, whether the last checkpoint or a reader of an older commit needs it. None if that is not known.
+/// Returns one flag per block: whether the last checkpoint or a reader of an older commit needs it. Returns `None` if
+/// that cannot be determined.
 pub(crate) fn used_blocks(file: &dyn StorageBackend) -> io::Result<Option<Vec<bool>>> {
     let mut used = vec![false; file.len()? as usize / BLOCK];
     let mut mark = |page: Page| {
@@ -126,7 +128,8 @@ pub(crate) fn count(file: &dyn StorageBackend) -> io::Result<PageUsage> {
     Ok(pages)
 }
 
-/// Bytes of `leaf` that a copy would fill with rows of the `next` one. None after damage, which other reads report.
+/// Returns how many bytes of `leaf` a defragmentation would fill with rows from `next`. Returns `None` on corruption,
+/// which other reads report.
 fn reclaimable_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Option<usize> {
     let read = |page: Page| {
         let mut bytes = vec![0; page.bytes as usize];
@@ -143,7 +146,7 @@ fn reclaimable_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Optio
     Some(if leaf.len() > BLOCK { gap.saturating_sub(BLOCK / 2) } else { gap - gap % first_row })
 }
 
-/// The pages that a walk finds.
+/// Selects which pages a walk visits.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WalkScope {
     UserTables,
@@ -158,11 +161,11 @@ struct Page {
     offset: u64,
     bytes: u64,
     sum: Option<PageChecksum>,
-    /// Whether it is a leaf of the table of records, and not the first one.
+    /// Whether the page is a leaf of the records table, other than the first leaf.
     has_records: bool,
 }
 
-/// Returns false if it may not have found all pages.
+/// Passes each page in scope to `found`. Returns false if the walk may have missed pages.
 fn walk_file(
     file: &dyn StorageBackend,
     extent: WalkScope,
@@ -229,7 +232,7 @@ pub(crate) struct PageChecksum {
 }
 
 impl PageChecksum {
-    /// A byte for a width that is not fixed.
+    /// Encodes a variable width in the packed form.
     const VARIES: u8 = u8::MAX;
 
     /// Returns `None` if a width does not fit in a byte, which never happens for our tables.
@@ -246,7 +249,7 @@ impl PageChecksum {
         checksum(page, self.widths).is_some_and(|found| found as u32 == self.checksum)
     }
 
-    /// The same as one number, whose highest bit is set.
+    /// Packs the fields into a `u64` whose highest bit is set.
     pub(crate) fn pack(self) -> u64 {
         let byte = |width: Option<usize>| width.map_or(Self::VARIES, |width| width as u8);
         let key = byte(self.widths.key);
@@ -267,14 +270,14 @@ impl PageChecksum {
 #[derive(Clone, Copy)]
 enum Leaves {
     All,
-    /// Only the first one, to learn the depth that all of them have.
+    /// Only the first leaf, which gives the depth of all leaves.
     First(Option<usize>),
 }
 
 struct TreeWalker<'f> {
     file: &'f dyn StorageBackend,
     length: u64,
-    /// Pages of a region: before its data, and of its data.
+    /// Number of header pages and of data pages in each region.
     head_pages: u64,
     data_pages: u64,
     extent: WalkScope,
@@ -427,14 +430,15 @@ fn key_count(page: &[u8]) -> usize {
     read_le::<2>(page, 2).unwrap_or(0)
 }
 
-/// A branch has 8 bytes of head, the checksums of its children, and then their numbers.
+/// Iterates over a branch's children. A branch holds an 8-byte header, the child checksums, and then the child page
+/// numbers.
 fn children(branch: &[u8]) -> impl Iterator<Item = Child> {
     let count = key_count(branch) + 1;
     (0..count).filter_map(move |nth| child(branch, 8 + 16 * count + 8 * nth, 8 + 16 * nth))
 }
 
-/// The keys and values of a leaf without fixed widths. It has 4 bytes of head, the ends of its keys, and the ends of its
-/// values.
+/// Iterates over the keys and values of a variable-width leaf. The leaf starts with a 4-byte header, the key end
+/// offsets and the value end offsets.
 fn rows(leaf: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let count = key_count(leaf);
     let field = move |nth: usize| {

@@ -7,8 +7,7 @@ use bytes::Bytes;
 use etched_mvcc::{Record, Revision};
 use etched_proto::raftpb::ConfState;
 
-/// The newest file format that this version can read. It writes this format too: an older file gets it with the first
-/// commit.
+/// The newest file format that this version can read, and the one it writes. The first commit upgrades an older file.
 pub const FORMAT_VERSION: u32 = 3;
 
 /// The position up to which the log is applied.
@@ -84,7 +83,7 @@ impl Table {
 /// Readers never see a partial commit. A commit without records, removals or rows only updates `applied`.
 #[derive(Debug, Clone, Default)]
 pub struct Commit {
-    /// The index of the file after this commit. It is never below that of the previous commit.
+    /// The applied index after this commit. It must not be lower than the previous commit's.
     pub applied: Applied,
     /// The members of the raft group at that index. `None`: they have not changed.
     pub conf_state: Option<ConfState>,
@@ -97,17 +96,17 @@ pub struct Commit {
     pub removed: Vec<Revision>,
     /// Changed rows, in the order of their changes. `None` deletes a row.
     pub rows: Vec<(Table, Bytes, Option<Bytes>)>,
-    /// The space that this commit leaves free if it adds anything.
+    /// The disk space margin that this commit must leave free if it adds data.
     pub margin: Margin,
     /// Additional bytes to leave free. Applies only with the margin for new data.
     pub reserved_bytes: u64,
 }
 
-/// Bytes that the file needs for a record in addition to its own: revision, checksum, flags and place in the page.
+/// Per-record overhead in bytes: revision, checksum, flags and the offset in the page.
 pub(crate) const RECORD_HEAD_BYTES: u64 = 25;
 
 impl Commit {
-    /// Bytes of the rows of the new records, without compression.
+    /// Returns the uncompressed size of the new records, including per-record overhead.
     pub fn record_bytes(&self) -> u64 {
         self.records.iter().map(|(_, record)| record.bytes.len() as u64 + RECORD_HEAD_BYTES).sum()
     }
@@ -124,7 +123,7 @@ pub enum Margin {
     Data,
     /// The margin for deletions, and for new data that was accepted before the disk was full.
     Deletions,
-    /// The margin for deletions that were accepted before there was no space for them.
+    /// The margin for deletions that were accepted before space for deletions ran out.
     LastDeletions,
     /// No margin: for changes that free space.
     None,
@@ -133,7 +132,7 @@ pub enum Margin {
 /// Whether a [`Commit`] survives a crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Readers see it, but a crash loses it. Then it is restored from the log. This needs no sync.
+    /// Visible to readers but not fsynced. A crash loses the commit, and WAL replay restores it.
     Buffered,
     /// When the call returns, this commit and all earlier buffered ones are on the disk.
     Checkpoint,
@@ -158,11 +157,11 @@ impl Counts {
 /// The state that a file had when it was opened.
 #[derive(Debug, Clone, PartialEq)]
 pub struct OpenedState {
-    /// The file did not exist or was empty, and was created.
+    /// Whether the file did not exist and was created.
     pub created: bool,
-    /// The index of the log that the contents belong to. The replay starts after it.
+    /// The last raft log entry applied to the file. Replay starts after it.
     pub applied: Applied,
-    /// The members at that index. `None` if no commit has had any.
+    /// The raft membership at that index, or `None` if none was ever committed.
     pub conf_state: Option<ConfState>,
     /// Row counts, verified against the tables.
     pub counts: Counts,
@@ -218,10 +217,10 @@ pub struct Options {
     /// this file more often than the WAL. A commit of at least four times this size is synced in pieces of four times
     /// this size. ext4 and XFS can write back part of a file, so sixteen times as many bytes accumulate there.
     pub unsynced_bytes: usize,
-    /// Write and sync these bytes on another thread, in long runs, and collect the next ones in memory at the same
-    /// time. For filling a file that nobody uses yet. Default false.
+    /// Buffer writes in memory, and write and fsync them in long runs on a background thread. Intended for filling a
+    /// file that is not in use yet. Default false.
     pub write_behind: bool,
-    /// The known checksums of this file. Default none: the open reads redb's own.
+    /// Known block checksums of this file. Default `None`, in which case opening the file reads redb's checksums.
     pub checksums: Option<BlockChecksums>,
     /// Buffer writes in memory while the disk is full. The caller must check
     /// [`Storage::has_backlog`](crate::Storage::has_backlog) before relying on a checkpoint. Default false.
@@ -243,12 +242,12 @@ pub struct Options {
 pub struct FillLimits {
     /// A commit ends after this many bytes of records and rows.
     pub commit_bytes: usize,
-    /// A commit ends after this many records and rows, because each needs some hundred bytes of memory besides its own.
+    /// Maximum number of records and rows per commit. Each one costs a few hundred bytes of memory beyond its data.
     pub commit_rows: usize,
     /// The value for [`Options::unsynced_bytes`].
     pub sync_bytes: usize,
-    /// A key index that is built along with the file is dropped above this size. The sender of a snapshot decides how
-    /// large the index gets, and a member that still serves requests has another index in memory.
+    /// Maximum size of a key index built while the file is filled; a larger one is dropped. The snapshot's sender
+    /// controls that size, and a member that is still serving holds another index in memory.
     pub index_bytes: usize,
 }
 

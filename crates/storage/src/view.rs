@@ -1,7 +1,7 @@
-//! The file at one commit, for any number of readers at once.
+//! A read-only snapshot of the database file at one commit, shared by any number of readers.
 //!
-//! A view has a read transaction of redb, so all its data belongs to one index. While a view exists, the file cannot
-//! reuse the pages that it can read. So keep it only as long as a response takes.
+//! A view holds a redb read transaction, so all its data belongs to one raft index. While a view exists, the file
+//! cannot reuse the pages visible to it. Keep a view only for the duration of one response.
 
 use std::{
     ops::{
@@ -32,7 +32,7 @@ const SCAN_GAP_MAX: i64 = 20;
 /// Bytes of a page that a row needs in addition to its record.
 const ROW_BYTES: u64 = 24;
 const PAGE_BYTES: u64 = 4096;
-/// With a cold page cache, a visit of many records begins with this many, and continues in batches of the second size.
+/// Batch sizes for reading many records with a cold page cache: the first batch, and all later ones.
 const COLD_BATCHES: [usize; 2] = [8, 256];
 /// A batch is prefetched if the previous batch had at least one cache miss per this many records.
 const RECORDS_PER_MISS: usize = 16;
@@ -40,7 +40,7 @@ const RECORDS_PER_MISS: usize = 16;
 /// How a scan finds out that it has missed records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GapCheck {
-    /// By a look-up for each leaf.
+    /// Look up the preceding record from the root at each new leaf.
     PerLeaf,
     /// The caller reads all records, and counts them.
     ByCount,
@@ -60,7 +60,7 @@ pub struct View {
     parts: Option<ReadOnlyTable<PartKey, &'static [u8]>>,
     rows: Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>,
     state: FileState,
-    /// As [`Records::scan_gap_max`] has it.
+    /// The value returned by [`Records::scan_gap_max`].
     scan_gap_max: i64,
     file: Arc<OpenFile>,
 }
@@ -93,7 +93,7 @@ impl OpenFile {
 }
 
 impl View {
-    /// Fails if the number of rows in a table is not that of the commit.
+    /// Creates a view. Fails if a table's row count differs from the count recorded in `state`.
     pub(crate) fn new(
         records: ReadOnlyTable<RevisionKey, &'static [u8]>,
         parts: Option<ReadOnlyTable<PartKey, &'static [u8]>>,
@@ -132,15 +132,15 @@ impl View {
         self.state.conf_state.as_ref()
     }
 
-    /// Rows by table.
+    /// Returns the row count of each table.
     pub const fn counts(&self) -> &Counts {
         &self.state.counts
     }
 
-    /// The record of one change, or none.
+    /// Returns the record at `revision`, if there is one.
     ///
     /// # Errors
-    /// [`Error::Damaged`] when its checksum does not match; [`Error::Io`] and [`Error::Stopped`].
+    /// [`Error::Damaged`] on a checksum mismatch, [`Error::Io`], [`Error::Stopped`].
     pub fn get(&self, revision: Revision) -> Result<Option<Record>> {
         let guard = &self.file.guard;
         guard.run(|| {
@@ -448,7 +448,7 @@ impl View {
         Err(self.file.guard.damaged(what))
     }
 
-    /// The lowest and the highest record; the same when there is none.
+    /// Returns the lowest and highest revisions in the table. Both are zero if the table is empty.
     pub(crate) fn first_and_last(&self) -> Result<(Revision, Revision)> {
         let guard = &self.file.guard;
         guard.run(|| {

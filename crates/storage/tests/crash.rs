@@ -58,7 +58,7 @@ impl Replayed {
         }
     }
 
-    /// The main file as the next start finds it.
+    /// Returns the contents of the main file that the next startup would find after a crash.
     fn crash(&self, kept: Surviving) -> Option<Vec<u8>> {
         let mut random = Rng::new(if let Surviving::Some(seed) = kept { seed } else { 0 });
         let id = match kept {
@@ -188,7 +188,7 @@ fn save_index(medium: &MemMedium, storage: &Storage, workload: &mut Workload) ->
     written
 }
 
-/// The revisions that a start would get from an index of [`save_index`].
+/// Returns the revisions that startup would load from an index written by [`save_index`].
 fn revisions_of(index: &dyn SavedIndex) -> Vec<Revision> {
     let bytes: Vec<u8> =
         (0..index.blocks()).flat_map(|nth| index.block(nth).expect("whole")).collect();

@@ -89,7 +89,7 @@ fn right_or_error(storage: &Storage, model: &Model) -> bool {
     };
     for (revision, record) in model.records.iter().step_by(7) {
         match storage.view().get(*revision) {
-            // A record that is indexed but not found makes the caller stop.
+            // A missing record is acceptable here, because the caller stops if an indexed record is not found.
             Ok(found) => assert!(found.is_none_or(|found| found == *record), "{revision:?}"),
             Err(error) => failed(error),
         }
@@ -142,7 +142,7 @@ fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_par
     let model = workload.model;
     let mut detected = 0;
     let mut tried = places(&bytes, 4001);
-    // A debug build of redb pads its pages, and its checksums leave that out.
+    // Skip the padding that a debug build of redb adds to pages, which its checksums do not cover.
     tried.retain(|place| bytes[*place..*place + 4] != [0xff; 4]);
     let count = tried.len();
     for place in tried {
@@ -279,7 +279,7 @@ fn with_branches() -> (Vec<u8>, Model) {
     // The reader keeps redb from freeing what these commits replace.
     let view = storage.view();
     storage.commit(&workload.commit(5), Durability::Checkpoint).expect("a sound file");
-    // As after a kill.
+    // Capture the bytes while the file is open, as a killed process would leave them.
     let bytes = medium.main_bytes();
     drop(view);
     (bytes, workload.model)
@@ -336,7 +336,7 @@ fn records_can_be_read_from_a_file_whose_list_of_pages_to_free_is_damaged() {
     let (bytes, model) = with_branches();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
-    // A list has a key of 16 bytes, its length, and places for 200 or 400 pages. This finds the end of the first list.
+    // A free-page list has a 16-byte key, a length, and slots for 200 or 400 pages. Find the end of the first list.
     let ends = pages_of(&bytes, 1).filter_map(|page| {
         let end = u32::from_le_bytes(*bytes[page + 4..].first_chunk()?) as usize;
         let length = end.checked_sub(4 + 20 * usize::from(bytes[page + 2]))?;
@@ -367,7 +367,7 @@ fn a_scan_that_meets_a_leaf_in_the_place_of_another_misses_nothing_in_silence() 
         let mut bytes = bytes.clone();
         let other = leaves[(nth + leaves.len() / 2) % leaves.len()];
         bytes.copy_within(other..other + 4096, *page);
-        // A file that is open for writing knows the checksum of the leaf.
+        // Open the file read-only, because a writable open would know the leaf's checksum.
         std::fs::write(&path, bytes).unwrap();
         let Ok((storage, _)) = Storage::open_read_only(&path, Default::default()) else { continue };
         for part in keys.chunks(7) {

@@ -304,7 +304,7 @@ fn a_removal_writes_at_most_a_page_for_each_record() {
         let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
         let (medium, storage) = holding(&records);
         let removed: Vec<_> = records.iter().step_by(step).map(|(at, _)| *at).collect();
-        // Some more for branches, the state and redb's own tables.
+        // Allow extra pages for branches, the state row and redb's system tables.
         let most = removed.len() + 32;
         medium.disk().steps.clear();
         storage.commit(&Commit { removed, ..at(2) }, Durability::Checkpoint).unwrap();
@@ -336,7 +336,7 @@ fn any_list_of_removals_leaves_exactly_the_other_records() {
         }
         let all: Vec<Revision> = records.iter().map(|(revision, _)| *revision).collect();
         let (medium, storage) = holding(&records);
-        // Later rounds also name records that are gone.
+        // Later rounds also remove records that were already removed.
         for index in 2..6 {
             let percent = random.pick(&[2, 20, 50, 80]);
             let mut removed: Vec<_> =

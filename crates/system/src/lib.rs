@@ -40,7 +40,7 @@ static PROCESS_LIMITS: OnceLock<Limits> = OnceLock::new();
 pub struct Limit {
     /// Bytes or cores.
     pub value: usize,
-    /// The name of its source, for the log.
+    /// Name of the limit's source, for log messages.
     pub source: &'static str,
 }
 
@@ -178,7 +178,8 @@ pub fn cores() -> usize {
     PROCESS_LIMITS.get().map_or_else(usable_cores, |limits| limits.cores.value)
 }
 
-/// The standard library reads the affinity, and the CPU quota of both versions of cgroups.
+/// Returns the number of usable cores. The standard library accounts for CPU affinity and for cgroup v1 and v2 CPU
+/// quotas.
 fn usable_cores() -> usize {
     std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
 }

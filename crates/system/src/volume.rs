@@ -13,7 +13,8 @@ use crate::cgroup::read_lossy;
 const CAP_SYS_RESOURCE: u64 = 1 << 24;
 /// ext4 keeps a fiftieth of the device for itself, up to this many blocks. They are reported as free.
 const INTERNAL_BLOCKS_MAX: u64 = 4096;
-/// The reported size excludes the journal and inodes, so a fraction larger than a fiftieth is used.
+/// Divisor for estimating ext4's internal blocks. It is below 50 because the reported size excludes the journal and
+/// inodes.
 const INTERNAL_PART: u64 = 40;
 
 /// For each device that holds a data directory or WAL, whether this process may use its reserved blocks.

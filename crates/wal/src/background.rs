@@ -23,7 +23,7 @@ use crate::segment::Segment;
 pub(crate) struct BackgroundTask<T>(Option<JoinHandle<Result<T, Error>>>);
 
 impl<T: Send + 'static> BackgroundTask<T> {
-    /// None if the system cannot start a thread.
+    /// Runs `work` on a new thread. Returns `None` if the thread cannot be spawned.
     fn spawn(name: &str, work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Option<Self> {
         let thread = std::thread::Builder::new().name(name.to_owned());
         thread.spawn(work).ok().map(|thread| Self(Some(thread)))
@@ -51,12 +51,12 @@ impl<T> Drop for BackgroundTask<T> {
 /// The segment that follows the one that is being written.
 #[derive(Debug, Default)]
 pub(crate) enum NextSegment<F> {
-    /// It does not exist. If creating it has failed, the error was returned.
+    /// The segment does not exist: it was never preallocated, or preallocation failed.
     #[default]
     Missing,
-    /// A thread reserves its space.
+    /// A background thread is preallocating the segment.
     Reserving(BackgroundTask<ReservedSegment<F>>),
-    /// Its space is reserved.
+    /// The segment is preallocated.
     Ready(ReservedSegment<F>),
 }
 
@@ -85,7 +85,8 @@ impl<F: Send + 'static> NextSegment<F> {
         }
     }
 
-    /// Takes the result of a thread that has ended. Without a thread, reserves the segment here.
+    /// Collects the background thread's result if it has finished. If the segment is missing, preallocates it on the
+    /// calling thread.
     pub(crate) fn reserve<D: Disk<File = F>>(
         &mut self,
         disk: &D,
@@ -103,7 +104,7 @@ impl<F: Send + 'static> NextSegment<F> {
         }
     }
 
-    /// Waits for the thread that reserves it.
+    /// Waits for the preallocating thread, if there is one.
     pub(crate) fn wait(&mut self) -> Result<(), Error> {
         match std::mem::take(self) {
             Self::Reserving(work) => *self = Self::Ready(work.join()?),

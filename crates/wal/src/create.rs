@@ -8,15 +8,15 @@ use crate::disk::{Disk, DiskFile, OpenMode, parent};
 use crate::options::Options;
 use crate::segment::{self, Segment, SegmentName, exists};
 
-/// Space reserved beyond a segment's length, for the write that crosses it. Without it, that write could fail on a full
-/// disk although the next segment is reserved.
+/// Space preallocated beyond a segment's length, for the write that crosses its end. Without it, that write could fail
+/// on a full disk even though the next segment is preallocated.
 const LAST_WRITE_BYTES: u64 = 1 << 20;
 
-/// The shortest segment has the usual length divided by this.
+/// The minimum segment length is 1/n of the configured length.
 const MIN_SEGMENT_DIVISOR: u64 = 16;
 
-/// A segment takes at most the free space divided by this, but never less than the shortest segment. So nearly empty
-/// segments do not fill a small volume, where the store needs space too.
+/// A segment takes at most 1/n of the free space, subject to the minimum length. This keeps nearly empty segments from
+/// filling a small volume that the database file also needs.
 const FREE_SPACE_DIVISOR: u64 = 8;
 
 /// Name of a log's first segment.
@@ -64,8 +64,8 @@ pub(crate) fn first_segment<D: Disk>(
     Ok((Segment { name: FIRST_SEGMENT, path, file: Some(file) }, space))
 }
 
-/// Creates and locks the file `temp_path`. Only its owner may create a log in `dir`. If the file exists, another
-/// creation is under way or was interrupted.
+/// Creates and locks `temp_path`. Only the holder of this lock may create a WAL in `dir`. If the file already exists,
+/// another creation is in progress or was interrupted.
 fn create_locked<D: Disk>(disk: &D, dir: &Path, temp_path: &Path) -> Result<D::File, Error> {
     let opened = match disk.open(temp_path, OpenMode::CreateNew) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -165,7 +165,7 @@ pub(crate) fn allocate<D: Disk>(
     while space / 2 >= smallest && space + LAST_WRITE_BYTES > free / FREE_SPACE_DIVISOR {
         space /= 2;
     }
-    // Space that the file already has costs nothing.
+    // Keep the length that the file already has, which needs no additional space.
     space = space.max(file.size()?.min(options.segment_bytes));
     debug_assert!(space <= options.segment_bytes, "no segment is longer than the usual one");
     file.allocate(space, space + LAST_WRITE_BYTES)?;

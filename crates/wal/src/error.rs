@@ -22,10 +22,10 @@ pub enum Error {
         /// The segment that was written.
         path: PathBuf,
     },
-    /// Another server holds the log.
+    /// Another process holds the WAL's lock.
     #[error("wal: {} is locked by another process", path.display())]
     Locked {
-        /// The segment that is held.
+        /// The locked segment.
         path: PathBuf,
     },
     /// The directory already contains a WAL.
@@ -40,7 +40,7 @@ pub enum Error {
         /// Directory of the log.
         dir: PathBuf,
     },
-    /// The segments that could hold what follows the snapshot are gone.
+    /// The segments that cover the entries after the snapshot are missing.
     #[error("wal: no segment in {} goes back to the snapshot index {index}", dir.display())]
     NoSegmentFor {
         /// Directory of the log.
@@ -138,9 +138,9 @@ pub enum Damage {
     /// Entry indexes are not consecutive.
     #[error("entry {found} follows entry {last}")]
     EntryGap {
-        /// Last entry before.
+        /// Index of the preceding entry.
         last: u64,
-        /// Entry read.
+        /// Index of the entry that was read.
         found: u64,
     },
     /// An entry has a lower term than the entry before it.
@@ -177,7 +177,7 @@ impl Error {
     /// Returns whether the WAL is corrupt, incomplete or unreadable. A failed write does not count as damage.
     #[must_use]
     pub fn is_damage(&self) -> bool {
-        /// What the system returns for a bad sector, or for a wrong checksum of the file system.
+        /// The errno for a bad sector or a file system checksum mismatch.
         const EIO: i32 = 5;
         match self {
             Self::Io { action, source, .. } => {

@@ -26,12 +26,12 @@ const LISTINGS_MAX: u32 = 8;
 /// Bytes of a chunk when a torn segment is copied.
 const COPY_BYTES: usize = 1 << 20;
 
-/// A log that was read, with its segments locked.
+/// A WAL that has been read, with its segments locked.
 pub(crate) struct OpenedLog<F> {
     pub(crate) contents: Contents,
     /// Number of leading entries whose data was dropped.
     stripped: usize,
-    /// Oldest first; those before the mark's are neither open nor locked.
+    /// All segments, oldest first. Those before the one containing the snapshot mark are neither open nor locked.
     pub(crate) segments: Vec<Segment<F>>,
     /// The append position in the last segment.
     pub(crate) end: SegmentEnd,
@@ -69,7 +69,7 @@ pub(crate) fn open<D: Disk>(
     if let Some(damage) = opened.damage.take() {
         return Err(damage);
     }
-    // An entry without its data must not look like one with empty data: a follower would accept it.
+    // Drop the stripped entries. A follower would accept one as a real entry with empty data.
     let contents = &mut opened.contents;
     if let Some(last) = contents.entries.drain(..opened.stripped).next_back() {
         contents.prev_entry = EntryId { index: last.index, term: last.term };
@@ -164,7 +164,7 @@ fn read_segments<D: Disk>(
         return Err(damage.unwrap_or_else(missing));
     }
     let tail = &segments[last];
-    // There is none if the first segment is damaged.
+    // `end` is `None` if the first segment is corrupt.
     let end = end.unwrap_or_default();
     let stripped = replay.stripped;
     let (contents, last_index) = replay.finish().map_err(|damage| Error::Damaged {
@@ -213,7 +213,7 @@ pub fn valid_snapshots_until_damage<D: Disk>(
     dir: &Path,
 ) -> Result<(Vec<SnapshotMark>, Option<Error>), Error> {
     let names = list_nonempty(disk, dir)?;
-    // Segments in front of a hole are left over from a removal that a crash interrupted.
+    // Segments before a gap in the sequence numbers are leftovers of a removal that a crash interrupted.
     let first = (1..names.len()).rev().find(|&i| names[i].seq != names[i - 1].seq + 1);
     let names = &names[first.unwrap_or(0)..];
     let mut marks = Vec::new();
@@ -257,7 +257,7 @@ pub fn valid_snapshots_until_damage<D: Disk>(
     Ok((marks.collect(), damaged))
 }
 
-/// Which terms the entries of a log have.
+/// Tracks the term of each entry in the raft log.
 #[derive(Default)]
 pub(crate) struct TermHistory {
     /// The first index of each term, and that term, in ascending order.
@@ -266,7 +266,7 @@ pub(crate) struct TermHistory {
 }
 
 impl TermHistory {
-    /// An entry replaces all earlier ones from its index on.
+    /// Records an entry. It replaces all previously added entries at or above its index.
     pub(crate) fn add(&mut self, index: u64, term: u64) {
         while self.starts.pop_if(|(first, _)| *first >= index).is_some() {}
         if self.starts.last().is_none_or(|(_, before)| *before != term) {
@@ -333,7 +333,7 @@ fn lock_segments<D: Disk>(
                     return Err(Error::Locked { path: segment.path.clone() });
                 }
                 file.lock_segment().map_err(failed)?;
-                // The other process may have written until now.
+                // The previous lock holder may have changed the WAL in the meantime, so list the segments again.
                 listings = 0;
                 continue 'listing;
             }
@@ -367,9 +367,9 @@ fn select_segments<F>(
 struct Replay<'a> {
     at: &'a SnapshotMark,
     torn_end: TornTailPolicy,
-    /// The store has the entries up to this index. Only this many bytes of their data are kept, for followers.
+    /// The store's applied index, and the maximum bytes of applied entries' data to keep for followers.
     known: (u64, usize),
-    /// This many entries at the beginning have had their data dropped.
+    /// Number of leading entries whose data was dropped.
     stripped: usize,
     /// Total data size of the unstripped entries up to `known`.
     known_bytes: usize,
@@ -402,7 +402,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Reads one segment, chained to `crc` if one before it was read.
+    /// Replays one segment. `crc` is the final checksum of the previous segment, if that was read.
     fn replay_segment<D: Disk>(
         &mut self,
         disk: &D,
@@ -523,7 +523,7 @@ impl<'a> Replay<'a> {
         entries.truncate(position);
     }
 
-    /// Drops the data of known entries, oldest first, until the others are within their limit.
+    /// Drops the data of applied entries, oldest first, until the remainder fits the byte budget.
     fn strip_oldest(&mut self) {
         while self.known_bytes > self.known.1 {
             let oldest = &mut self.contents.entries[self.stripped];

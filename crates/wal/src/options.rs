@@ -3,7 +3,7 @@
 /// The preallocated length of a segment, at which the next one is started. This is etcd's value, not a power of two.
 pub const SEGMENT_BYTES: u64 = 64_000_000;
 
-/// [`Options::applied_bytes_max`] of a server: raft keeps about as much for followers that are behind.
+/// Default for [`Options::applied_bytes_max`]. Raft retains about this much for lagging followers.
 const APPLIED_BYTES_MAX: usize = 64 << 20;
 
 /// How a log is written and opened.
@@ -16,8 +16,8 @@ pub struct Options {
     pub wait_for_lock: bool,
     /// Whether to fsync. If false (`--unsafe-no-fsync`), a power failure loses acknowledged writes.
     pub sync: bool,
-    /// Reserve the next segment and remove old ones on background threads, so that no write waits for them. Off by
-    /// default: then all disk operations happen in one order, which tests need.
+    /// Preallocate the next segment and remove old ones on background threads, so that writes do not wait for either.
+    /// Off by default, which gives tests a deterministic order of disk operations.
     pub background_threads: bool,
     /// The store already has the entries up to this index. [`Wal::open`](crate::Wal::open) returns only the newest of
     /// them, see [`Contents::prev_entry`](crate::Contents::prev_entry), because etcd's log may have gigabytes of them.

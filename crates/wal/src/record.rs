@@ -39,7 +39,7 @@ pub(crate) struct Encoder {
 }
 
 impl Encoder {
-    /// An entry; its data is copied once.
+    /// Appends an entry, copying its data once.
     pub(crate) fn entry(&mut self, entry: &Entry) {
         let mut head = StackBuf::default();
         if entry.kind != EntryKind::Normal {
@@ -53,7 +53,7 @@ impl Encoder {
         self.record(ENTRY, head.bytes(), &entry.data);
     }
 
-    /// A hard state, with all its fields whatever their values.
+    /// Appends a hard state. All fields are encoded, even if they are zero.
     pub(crate) fn state(&mut self, state: &HardState) {
         let mut head = StackBuf::default();
         head.field(0x08, state.term);
@@ -115,7 +115,7 @@ fn frame_header(length: u64) -> u64 {
     }
 }
 
-/// The few bytes before the data, put together on the stack.
+/// A stack buffer for the encoded fields that precede a record's payload.
 struct StackBuf {
     bytes: [u8; 48],
     len: usize,
@@ -163,7 +163,7 @@ impl Frame {
         Self { header, record: header & (u64::MAX >> 8), pad }
     }
 
-    /// Whether an encoder could have written it.
+    /// Returns whether the header is one that an encoder could have written.
     pub(crate) fn is_valid(self) -> bool {
         self.record > 0 && frame_header(self.record) == self.header
     }
@@ -183,7 +183,7 @@ pub(crate) struct Envelope {
     pub(crate) data: std::ops::Range<usize>,
 }
 
-/// Takes the envelope off a frame's body (record and pad).
+/// Parses the record envelope from a frame's body, which is the record plus padding.
 pub(crate) fn parse_envelope(frame: Frame, body: &[u8]) -> Result<Envelope, Damage> {
     let broken = Damage::Encoding { what: "record" };
     let record = frame.record as usize;

@@ -144,7 +144,7 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
         }
     }
 
-    /// The next frame's header, if a frame of that length can be here.
+    /// Parses the next frame's header. Returns a `Step` instead if the segment ends here or the frame does not fit.
     fn frame(&mut self) -> io::Result<Result<Frame, Step>> {
         let in_header = self.records < HEAD_RECORDS;
         self.fill(HEADER_BYTES)?;

@@ -11,11 +11,11 @@ use crate::open::{TermHistory, list_nonempty};
 use crate::segment::{Record, SegmentName, SegmentReader, Step};
 use crate::{Entry, Error};
 
-/// Passes the entries of `range` to `visit`, in order and without a gap. Returns the first index that it has not passed
-/// on. That index is within the range if the log lacks entries, or if `visit` has stopped the reading.
+/// Passes the entries in `range` to `visit`, in order and without gaps. Returns the index of the first entry not
+/// consumed. That index is within `range` if entries are missing or `visit` stopped early.
 ///
 /// # Errors
-/// [`Error::Io`], [`Error::NotFound`], [`Error::Damaged`] unless it is a torn end.
+/// [`Error::Io`], [`Error::NotFound`], or [`Error::Damaged`] for anything but a torn final write.
 pub fn stream<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -71,7 +71,7 @@ pub fn stream<D: Disk>(
 /// entries by others of the same term.
 #[derive(Default)]
 struct Overwrites {
-    /// The position of each among the entry records, and its index. Both ascend.
+    /// For each overwrite, its position among the entry records and its raft index. Both are ascending.
     positions: Vec<(u64, u64)>,
     records: u64,
     last_index: u64,

@@ -24,7 +24,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// What follows the last valid record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tail {
-    /// Nothing.
+    /// Only zeros.
     Zeros,
     /// Something that may never have been synced.
     Unsynced,

@@ -81,7 +81,7 @@ impl IoTimes {
 /// A snapshot record (`walpb.Snapshot`). The state up to `index` is stored elsewhere, so replay can start after it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct SnapshotMark {
-    /// Last index the kept state covers; 0 in the mark of a new log.
+    /// Last index that the snapshot covers; 0 in the initial mark of a new WAL.
     pub index: u64,
     /// Term of the entry at `index`.
     pub term: u64,
@@ -105,8 +105,7 @@ pub struct Contents {
     pub metadata: Bytes,
     /// The newest hard state, empty if none was saved.
     pub hard_state: HardState,
-    /// Entries without holes and without those that were replaced. Those above `hard_state.commit` may still be
-    /// replaced.
+    /// Consecutive entries, excluding overwritten ones. Entries above `hard_state.commit` may still be overwritten.
     pub entries: Vec<Entry>,
     /// The entry before `entries`. This is the snapshot's last entry, or the last entry that was left
     /// out, see [`Options::applied_index`](crate::Options::applied_index).

@@ -24,16 +24,16 @@ use crate::record::Encoder;
 use crate::segment::{Segment, SegmentName, exists};
 use crate::{Contents, Entry, EntryKind, Error, HardState, IoTimes, SnapshotMark};
 
-/// States that need no sync are kept in memory up to this length.
+/// Maximum number of bytes to buffer in memory for hard states that need no fsync.
 const UNSYNCED_BYTES_MAX: usize = 64 << 10;
 
-/// The write buffer keeps its memory up to this size.
+/// Maximum capacity that the write buffer retains after a write.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
 
 /// Name of the next segment until it is used.
 const NEXT_NAME: &str = "0.tmp";
 
-/// The other name that etcd gives a segment not used yet.
+/// etcd's alternative name for a preallocated, unused segment.
 const ETCD_NEXT_NAME: &str = "1.tmp";
 
 /// An open WAL, and the only writer of its directory. Dropping it without [`Self::close`] is equivalent to a crash.
@@ -274,14 +274,17 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Reserves the space of the next segment, unless that is done or under way. The log also starts this by itself
-    /// when it is opened and after each new segment. If that has failed, the next call of this function returns the
-    /// error, because there is still space in the current segment. A full disk is no error until three quarters of the
-    /// current segment are used, as long as a write of `largest` bytes still fits: a checkpoint may free space. Until
-    /// then the caller must write no more than [`Self::bytes_until_full`].
+    /// Preallocates the next segment, unless that is done or in progress.
+    ///
+    /// The WAL also starts this on its own after opening and after each rotation. If that attempt fails, the next call
+    /// to this method returns the error, because the current segment still has room.
+    ///
+    /// A full disk is tolerated while the current segment is under three quarters full and a write of `largest` bytes
+    /// fits, because a checkpoint may free space. In that state, the caller must not write more than
+    /// [`Self::bytes_until_full`].
     ///
     /// # Errors
-    /// [`Error::Io`]; the log stays usable.
+    /// [`Error::Io`]. The WAL remains usable.
     pub fn reserve_next(&mut self, largest: u64) -> Result<(), Error> {
         if self.end < self.retry_reserve_at {
             return Ok(());
@@ -506,7 +509,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// The segment that is written.
+/// Returns the path and file of the segment being appended to.
 fn tail_segment<F>(segments: &VecDeque<Segment<F>>) -> (&Path, &F) {
     let tail = segments.back().expect("a log has a segment");
     (&tail.path, tail.file.as_ref().expect("the last segment is open"))

@@ -1,4 +1,4 @@
-//! Certain kinds of damage, each of which must be found. `robustness.rs` and `fuzz.rs` try random damage.
+//! Tests that specific kinds of corruption are detected. `robustness.rs` and `fuzz.rs` cover random corruption.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -41,7 +41,7 @@ fn every_turned_bit_of_a_snapshot_is_found() {
 
 #[test]
 fn a_page_that_leads_back_to_itself_ends_the_walk() {
-    // Not random: another page's keys could happen to fit.
+    // Use sequential keys, because random keys from another page could happen to be in range.
     let pairs = |start: u64| (start..start + 20_000).map(|n| (n.to_be_bytes().to_vec(), vec![7]));
     let bucket = |name: &[u8], start| (name.to_vec(), pairs(start).collect());
     let file = file_of(&Contents::from([bucket(b"a", 0), bucket(b"b", 1 << 20)]));

@@ -67,7 +67,7 @@ fn read(file: &Vec<u8>, seen: &mut Seen) {
     match &contents {
         // One walk for the root, and one for each bucket.
         Ok(contents) => counted.check(4 + contents.len(), "walks"),
-        // Buckets before the one that failed: an element has at least 32 bytes.
+        // Allow a walk for each bucket that could precede the failure. An element takes at least 32 bytes.
         Err(_) => counted.check(4 + file.len() / 32, "walks"),
     }
     assert!(
@@ -118,7 +118,7 @@ fn damage(file: &mut Vec<u8>, page_size: usize, rng: &mut Rng) {
                 let at = rng.below(file.len());
                 file[at] ^= 1 << rng.below(8);
             }
-            // A child, or the lengths of a leaf's element.
+            // A branch element's child page ID, or a leaf element's lengths.
             1 => {
                 let to =
                     if rng.below(2) == 0 { strange(rng) } else { 2 + rng.below(pages - 2) as u64 };

@@ -45,7 +45,7 @@ fn clone_error(error: &Error) -> Error {
     }
 }
 
-/// Contents whose hash is being computed.
+/// A restore source whose hash is being verified in the background.
 struct Hashed<'h> {
     contents: Box<dyn RestoreSource + 'h>,
     wait: &'h dyn Fn() -> Result<(), ImportError>,

@@ -75,7 +75,7 @@ pub enum TakeOverError {
         /// The file that allows the conversion.
         consent: PathBuf,
     },
-    /// The members at a snapshot of etcd 3.4 cannot be read from its `.snap` file.
+    /// The membership at an etcd 3.4 snapshot cannot be read from its `.snap` file.
     #[error(
         "its last snapshot is of etcd 3.4, and the members then are not in {} ({source}): run etcd 3.5 with --snapshot-count=10 \
          until it has written another", path.display()

@@ -161,7 +161,8 @@ pub fn cluster_rows<S: Source>(database: &Database<S>) -> Result<Cluster, TakeOv
     Cluster::restore(|table| table_rows(database, table))
 }
 
-/// The cluster at the index of the database, without the checks of [`examine`]. The log of a single server is not read.
+/// Returns the cluster membership at the database's index, without the checks of [`examine`]. For a single-member
+/// cluster, the WAL is not read.
 pub(super) fn read_cluster<S: Source>(
     disk: &impl Disk,
     paths: &Paths,
@@ -263,7 +264,7 @@ pub(super) fn table_rows<S: Source>(
     Ok(found)
 }
 
-/// The mark that etcd would start at.
+/// Returns the snapshot mark from which etcd would start replaying the WAL.
 fn newest_mark<D: Disk>(
     disk: &D,
     paths: &Paths,

@@ -72,7 +72,7 @@ fn at_mark(
     from_v2_store(rows, &snapshot.data?, snapshot.metadata?.conf_state.as_ref())
 }
 
-/// Applies the effect of an entry on the members. None if it is a malformed membership change.
+/// Applies an entry's effect on the membership. Returns `None` for a malformed membership change.
 fn apply_entry(cluster: &mut Cluster, rows: &Cluster, entry: &Entry) -> Option<()> {
     if entry.kind != EntryKind::Normal {
         // A row proves that etcd accepted the learner, regardless of the learner limit and count at the time.

@@ -134,7 +134,7 @@ pub fn check_paths(paths: &Paths, progress: &Progress) -> Result<Option<Examined
     Ok(Some(found))
 }
 
-/// etcd's database after the switch.
+/// etcd's database under its backup name, after the new database file has replaced it.
 struct KeptDatabase<F> {
     path: PathBuf,
     lock: LockedDatabase<F>,
@@ -150,7 +150,7 @@ struct BackupLink {
 struct Conversion<'s, D> {
     disk: &'s D,
     paths: &'s Paths,
-    /// `--max-learners` of the member that wrote the log, if known. It decided which learners were accepted.
+    /// `--max-learners` of the member that wrote the WAL, if known. That limit determined which learners were accepted.
     learners_max: usize,
     progress: &'s Progress,
     began: Instant,
@@ -192,7 +192,7 @@ impl<D: Disk> Conversion<'_, D> {
                 Ok(Some((kept.lock, prepared)))
             }
             Err(error) => {
-                // The first error is the one to report.
+                // Ignore a cleanup failure, so that the original error is reported.
                 let _ = self.remove_unfinished();
                 Err(error)
             }
@@ -276,9 +276,9 @@ impl<D: Disk> Conversion<'_, D> {
         };
         let kept = if members.is_some() { Members::Replaced } else { Members::Kept };
         import::fill(storage, kept, indexing, &mut progress, |importer| {
-            // Only a cluster of one member can have a higher version here.
+            // Validation has already rejected a newer version, unless the cluster has a single member.
             importer.lowers_version = true;
-            // Startup needs this memory right afterwards anyway.
+            // Do not limit the index: startup needs all of it in memory right afterwards anyway.
             importer.limits.index_bytes = usize::MAX;
             importer.import_database(database)?;
             importer.commit.rows.extend(members.iter().flat_map(Cluster::member_rows));

@@ -19,7 +19,7 @@ use crate::snap_file;
 /// A marker file in `member` that an operator creates to agree to dropping the v2 keys.
 const DROP_V2_MARKER: &str = "drop-v2-data";
 
-/// The store at a mark.
+/// Reads the v2 store as of the snapshot `mark`.
 fn at_mark(disk: &impl Disk, paths: &Paths, mark: &SnapshotMark) -> io::Result<V2Store> {
     if mark.index == 0 {
         return Ok(V2Store::default());
@@ -41,7 +41,7 @@ pub(super) fn check_no_keys(
         return Ok(());
     }
     let mut keys = match at_mark(disk, paths, mark) {
-        // A newer etcd in a cluster of an old version needs no such file.
+        // A newer etcd does not need a `.snap` file, even if the cluster version is old.
         Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
         store => {
             store.map_err(io_error("look for v2 data in", &snap_file::path(paths, mark)))?.keys
@@ -62,7 +62,7 @@ fn apply_request(keys: &mut BTreeSet<String>, request: &V2Request) {
     let path = &request.path;
     match request.method.as_str() {
         "PUT" if v2store::is_client_data(path) => drop(keys.insert(path.clone())),
-        // The server chooses the name below this directory.
+        // For a POST, the server generates the key's name inside this directory.
         "POST" => drop(keys.insert(format!("{path}/"))),
         "DELETE" if !request.has_condition => {
             keys.remove(path);

@@ -1,4 +1,4 @@
-//! Base64 by the rules of Go's protojson.
+//! Base64 encoding and decoding that match Go's protojson.
 
 use std::borrow::Cow;
 

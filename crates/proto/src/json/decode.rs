@@ -221,7 +221,7 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// A field by either of its names.
+/// Finds a field's index by its JSON name or its `.proto` name.
 fn find_field(message: &Message, name: &str) -> Option<usize> {
     message.fields.iter().position(|field| field.json_name == name || field.name == name)
 }
@@ -253,10 +253,10 @@ struct WireBuilder {
     prefix_bytes: usize,
 }
 
-/// A length that belongs before `bytes[at]`.
+/// A length prefix to be inserted before `bytes[at]`.
 struct PendingLength {
     at: usize,
-    /// [`WireBuilder::prefix_bytes`] when it was opened.
+    /// The value of [`WireBuilder::prefix_bytes`] when this prefix was opened.
     prefix_bytes_before: usize,
     value: usize,
 }

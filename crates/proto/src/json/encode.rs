@@ -31,7 +31,7 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// For one message of the type `id`.
+    /// Creates an encoder for one message of type `id`.
     pub fn new(id: MessageId, escape: Escape) -> Self {
         let style = Style { escape, camel_case: false };
         Self { object: ObjectWriter::new(id, style, 0), rest: Vec::new() }
@@ -47,7 +47,7 @@ impl Encoder {
     /// Consumes the next bytes of the message, and appends the JSON of all complete fields to `out`.
     ///
     /// # Errors
-    /// The bytes are no message of this type.
+    /// The bytes are not a valid message of this type.
     pub fn push(&mut self, wire: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         if self.rest.is_empty() {
             let left = self.object.write_fields(wire, out)?;
@@ -224,7 +224,7 @@ impl ObjectWriter {
     }
 }
 
-/// A field: its number, its value if it is of a known form, and what follows.
+/// A parsed field: its number, its value (`None` for fixed-width wire types), and the remaining input.
 pub(crate) type NextField<'a> = (u32, Option<FieldValue<'a>>, &'a [u8]);
 
 /// Parses the first field of `wire`. Returns `None` if it is incomplete.

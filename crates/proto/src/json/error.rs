@@ -1,4 +1,4 @@
-//! The reasons for which JSON is refused, in the words of Go's JSON packages.
+//! JSON decoding errors, worded as in Go's JSON packages.
 
 use std::fmt;
 
@@ -32,7 +32,7 @@ pub enum Error {
     },
 }
 
-/// What is wrong at one place of a text.
+/// The problem at a specific position in the JSON input.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Problem {
     /// An unexpected token, with its text.
@@ -41,7 +41,7 @@ pub enum Problem {
     Utf8,
     /// An unpaired surrogate, with the text that follows it.
     Escape(String),
-    /// A value that the field cannot have.
+    /// A value that is invalid for the field's type.
     Value {
         /// Type of the field.
         kind: &'static str,
@@ -109,7 +109,7 @@ pub(super) fn excerpt(text: &[u8]) -> String {
     String::from_utf8_lossy(&text[..text.len().min(EXCERPT_BYTES_MAX)]).into_owned()
 }
 
-/// A byte as Go writes a character.
+/// Quotes a byte as a Go character literal.
 fn quoted(byte: u8) -> String {
     match byte {
         b'\'' => r"'\''".to_owned(),

@@ -46,7 +46,7 @@ enum Container {
     Array,
 }
 
-/// Where a value ends in a stream of bytes.
+/// Incrementally finds the end of a JSON value in a byte stream.
 #[derive(Debug)]
 pub struct Scanner {
     state: State,
@@ -69,7 +69,7 @@ impl Scanner {
     /// Scans the next bytes. Returns the offset at which the value ends, if it ends within them.
     ///
     /// # Errors
-    /// [`Error::Character`] for the first byte that is no JSON.
+    /// [`Error::Character`] for the first byte that is not valid JSON.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Option<usize>, Error> {
         let mut place = 0;
         while let Some(&byte) = bytes.get(place) {
@@ -247,7 +247,7 @@ fn is_space(byte: u8) -> bool {
 mod tests {
     use super::*;
 
-    /// Where the first value ends, however the text is cut into pieces.
+    /// Returns where the first value ends, and checks that the result is the same for every split of the input.
     fn end(text: &str) -> Result<Option<usize>, String> {
         let whole = Scanner::default().push(text.as_bytes());
         for cut in 0..text.len() {

@@ -17,7 +17,7 @@ fn to_wire(name: &str, text: &str) -> Result<Vec<u8>, String> {
     decode(id(name), text.as_bytes()).map_err(|error| error.to_string())
 }
 
-/// What a range request in JSON means.
+/// Decodes a range request from JSON.
 fn range(text: &str) -> Result<pb::RangeRequest, String> {
     to_wire("etcdserverpb.RangeRequest", text)
         .map(|wire| pb::RangeRequest::decode(&*wire).expect("what was decoded is a message"))
@@ -164,7 +164,8 @@ fn nested_messages_get_their_lengths_however_long_they_are() {
 
 #[test]
 fn nesting_is_bounded_on_both_sides() {
-    // Without optimisation a level takes more stack than a test has; a server's threads have this much.
+    // In a debug build, this nesting needs more stack than a test thread has. Use the stack size of the server's
+    // threads.
     let thread = std::thread::Builder::new().stack_size(8 << 20);
     thread.spawn(nest_too_deep).expect("a thread").join().expect("no panic");
 }
@@ -177,7 +178,7 @@ fn nest_too_deep() {
         Err("proto: exceeded max recursion depth".to_owned())
     );
     for (levels, expected) in [(NESTING_MAX, Ok(())), (NESTING_MAX + 2, Err(Malformed))] {
-        // A response in an operation of a response, from the inside out.
+        // Build transaction responses nested in response operations, starting with the innermost.
         let wire = (0..levels).fold(Vec::new(), |body: Vec<u8>, level| {
             let mut outer = vec![if level % 2 == 0 { 0x22 } else { 0x1a }];
             prost::encoding::encode_varint(body.len() as u64, &mut outer);

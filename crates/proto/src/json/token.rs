@@ -30,7 +30,7 @@ pub(super) enum TokenKind<'a> {
     String(Cow<'a, str>),
 }
 
-/// A place in a text.
+/// A tokenizer's position in JSON text.
 pub(super) struct Cursor<'a> {
     text: &'a [u8],
     at: usize,
@@ -93,7 +93,7 @@ impl<'a> Cursor<'a> {
         let before = &self.text[..place];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
         let begin = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        // Bytes that are no UTF-8 count as one character each, as in Go.
+        // Each invalid UTF-8 byte counts as one character, as in Go.
         let characters =
             |chunk: std::str::Utf8Chunk<'_>| chunk.valid().chars().count() + chunk.invalid().len();
         let column = before[begin..].utf8_chunks().map(characters).sum::<usize>() + 1;
@@ -192,7 +192,7 @@ fn split_digits(text: &[u8]) -> (&[u8], &[u8]) {
     text.split_at(text.iter().take_while(|byte| byte.is_ascii_digit()).count())
 }
 
-/// The text of an exponent, and what follows it.
+/// Splits a leading exponent off `text`. Returns its sign and digits, and the remaining text.
 fn exponent(text: &[u8]) -> Option<(&str, &[u8])> {
     let [b'e' | b'E', behind @ ..] = text else { return Some(("", text)) };
     if behind.is_empty() {

@@ -24,7 +24,7 @@ const SWEEP_KEYS: usize = 100_000;
 
 const CANNOT_APPLY: &str = "a member of etched would exit";
 
-/// The log of the copy.
+/// The WAL of the copied data directory.
 pub(super) struct Log<'p> {
     pub(super) dir: &'p Path,
     /// The consistent index of the copy's database.
@@ -73,7 +73,7 @@ pub(super) fn run(
     }
 }
 
-/// Writes the changes, and completes a compaction.
+/// Commits the applier's changes to `storage`, and runs any pending compaction to completion.
 fn write(applier: &mut Applier, storage: &Storage, at: Applied) -> Result<(), Inconclusive> {
     // Discard the hash jobs, or a compaction would wait for them.
     drop(applier.take_hash_jobs());
@@ -98,7 +98,7 @@ fn apply(applier: &mut Applier, entry: &Entry, is_oldest: bool) -> Result<&'stat
         let Some(DecodedEntry { request: Some(mut request), caller, .. }) = decoded else {
             return Ok("empty");
         };
-        // etcd 3.4 hashes it with a random salt, so its passwords are not compared.
+        // etcd 3.4 hashes the password with a random salt, so passwords are not compared.
         if is_oldest && let Some(password) = plaintext_password(&mut request) {
             password.clear();
         }

@@ -155,7 +155,7 @@ fn records(
 struct RecordComparer {
     /// The compact revision.
     floor: i64,
-    /// The keys that exist at the floor, with the revision of their value on each side.
+    /// For each key that exists at the compact revision, the revision of its value in etcd's and in etched's data.
     at_floor: BTreeMap<Box<[u8]>, [Option<Revision>; 2]>,
     found: Differences,
 }
@@ -198,7 +198,8 @@ impl RecordComparer {
 mod tests {
     use super::*;
 
-    /// Each letter is a revision of one key: a put, a deletion, or a dash for no record. The floor is the third.
+    /// Counts the differences between two histories of one key. Each character is a revision: `d` is a deletion, `-` is
+    /// no record, and any other is a put. The third is the compact revision.
     fn differences(theirs: &str, ours: &str) -> u64 {
         let bytes =
             Bytes::from(KeyValue { key: "k".into(), ..KeyValue::default() }.encode_to_vec());

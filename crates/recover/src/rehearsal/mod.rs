@@ -46,7 +46,7 @@ pub struct Rehearsal {
     pub snapshot: PathBuf,
     /// A later copy of the data directory of a member.
     pub data_dir: PathBuf,
-    /// The copy of its log, if that is elsewhere.
+    /// The copy's WAL directory, if it is outside the data directory.
     pub wal_dir: Option<PathBuf>,
     /// The parent of the temporary working directory.
     pub work_dir: PathBuf,
@@ -68,7 +68,7 @@ pub struct RehearsalReport {
     pub indexes: (u64, u64),
     /// The number of applied entries of each kind.
     pub entries: BTreeMap<&'static str, u64>,
-    /// The numbers of revisions of keys, of leases, of users and of roles in the result.
+    /// Counts of key revisions, leases, users and roles in the resulting store.
     pub counts: [u64; 4],
     /// Differences between etcd's database and the store.
     pub applied: Differences,
@@ -76,7 +76,7 @@ pub struct RehearsalReport {
     pub rollback: Differences,
     /// The time to convert and to load the snapshot.
     pub conversion: Duration,
-    /// Peak memory use of this process up to that point, if the system reports it.
+    /// Peak memory use of this process at the end of the conversion, if the system reports it.
     pub memory_bytes: Option<u64>,
     /// The used bytes of the store.
     pub store_bytes: u64,

@@ -56,7 +56,7 @@ impl Device {
 #[derive(Debug)]
 struct DeviceFile {
     file: FileBackend,
-    /// `file` owns it.
+    /// The raw descriptor of `file`, which owns it.
     descriptor: RawFd,
     device: Arc<Device>,
     dirty: Mutex<BTreeSet<u64>>,
@@ -85,7 +85,7 @@ impl StorageBackend for DeviceFile {
     fn sync_data(&self) -> io::Result<()> {
         if let Some(writeback) = &self.device.writeback {
             let dirty = std::mem::take(&mut *lock(&self.dirty));
-            // The system reports a failed write only once, so this error has to fail the sync.
+            // The kernel reports a failed write only once, so this error must fail the fsync.
             writeback.run(&dirty, |bytes| writeback::write_range(self.descriptor, bytes))?;
         }
         self.file.sync_data()

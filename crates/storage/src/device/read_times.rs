@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 const MISS: Duration = Duration::from_micros(40);
 /// A miss adds this much to the score, and a hit subtracts one.
 const MISS_SCORE: u64 = 32;
-/// A thread that is preempted now and then does not reach this score.
+/// Score at which the cache counts as cold. It is high enough that occasional thread preemption does not reach it.
 const COLD_SCORE: u64 = 8 * MISS_SCORE;
 /// How long the cache is considered cold after the score is reached.
 const COLD_TIME: Duration = Duration::from_secs(30);
 
-/// Concurrent reads may lose updates of the score.
+/// Tracks read latency to estimate whether the page cache is cold. Concurrent reads may lose updates of the score.
 #[derive(Debug)]
 pub(crate) struct ReadTimes {
     since: Instant,
     misses: AtomicU64,
     score: AtomicU64,
-    /// In seconds after `since`.
+    /// Time until which the cache counts as cold, in seconds after `since`.
     cold_until: AtomicU64,
     /// Whether the whole file is being read in order.
     pub(crate) is_preloading: AtomicBool,

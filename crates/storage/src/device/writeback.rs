@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use crate::trees::BLOCK;
 
-/// A piece takes at most 11 ms on a disk with 3,000 operations and 125 MB a second.
+/// Size limits of one writeback piece. A piece takes at most 11 ms on a disk with 3,000 IOPS and 125 MB/s.
 const PIECE_RUNS_MAX: u32 = 32;
 const PIECE_BLOCKS_MAX: u32 = 128;
 /// A piece that takes this long indicates that the disk is throttled.
@@ -29,14 +29,15 @@ const THROTTLED_BLOCK: Duration = Duration::from_micros(68);
 const FAST_BLOCK: Duration = Duration::from_micros(10);
 /// A sync stops pausing after this long, so that the store does not appear to hang.
 const PAUSING_MAX: Duration = Duration::from_secs(3);
-/// The log counts as idle this long after its last entry.
+/// The WAL counts as idle this long after its last append.
 const LOG_IDLE: Duration = Duration::from_secs(1);
-/// This many times [`Options::unsynced_bytes`](crate::Options::unsynced_bytes) collect before a sync.
+/// Dirty data accumulates up to this multiple of [`Options::unsynced_bytes`](crate::Options::unsynced_bytes) before an
+/// fsync.
 const COLLECTED_PARTS: usize = 16;
 /// Maximum time for which dirty pages accumulate. After 30 s, Linux would write them all at once.
 const COLLECTING_MAX: Duration = Duration::from_secs(15);
 
-/// Decides when a file is synced between two transactions. Inside of one, a sync would block readers.
+/// Decides when to fsync the file between transactions. An fsync inside a transaction would block readers.
 #[derive(Debug)]
 pub(crate) struct EarlySyncs {
     piece_bytes: usize,
@@ -73,7 +74,7 @@ struct Pace {
 
 #[derive(Debug, PartialEq, Eq)]
 struct Piece {
-    /// From its first dirty block to the end of its last one.
+    /// Block range from the first dirty block of the piece through the last one.
     span: Range<u64>,
     runs: u32,
     blocks: u32,
@@ -161,8 +162,8 @@ pub(super) fn is_supported(directory: &Path) -> bool {
         && write_range(directory.as_raw_fd(), 0..BLOCK as u64).is_ok()
 }
 
-/// Writes the dirty pages of a range to the disk, and waits for that. Each error may be that of a failed write, which
-/// the next sync would not report again.
+/// Writes the dirty pages of a range to disk and waits for completion. Any error may indicate a failed write, which the
+/// next fsync would not report again.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "no library offers sync_file_range")]
 pub(super) fn write_range(file: RawFd, bytes: Range<u64>) -> io::Result<()> {

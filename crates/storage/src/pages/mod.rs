@@ -36,9 +36,10 @@ use crate::{
     types::{CheckProgress, Options},
 };
 
-/// redb's header: written in pieces and checked by redb itself.
+/// Number of blocks in redb's header. They are not checksummed here: redb writes them piecemeal and verifies them
+/// itself.
 const HEADER_BLOCKS: u64 = 1;
-/// The value for an unknown sum. A real sum of 0 is stored as 1.
+/// Marks an unknown checksum. An actual checksum of 0 is stored as 1.
 const UNKNOWN: u32 = 0;
 /// A read that races with a write may see the old bytes and the new checksum, so it is retried.
 const ATTEMPTS: usize = 2;
@@ -72,7 +73,7 @@ pub(crate) fn as_writer<T>(write: impl FnOnce() -> T) -> T {
     written
 }
 
-/// Syncs the write transactions of `write` in pieces of another size.
+/// Runs `write` with a different fsync interval for its write transactions.
 pub(crate) fn with_sync_interval<T>(syncs: SyncInterval, write: impl FnOnce() -> T) -> T {
     SYNC_INTERVAL.set(syncs);
     let written = write();
@@ -96,8 +97,8 @@ pub(crate) struct ChecksummedBackend {
 }
 
 impl ChecksummedBackend {
-    /// After `writes_stopped` is set, nothing is written any more. redb makes buffered commits durable when it is
-    /// dropped, but only a checkpoint may do that, because the log must have its HardState first.
+    /// Creates the backend. It writes nothing more once `writes_stopped` is set. redb would make buffered commits
+    /// durable on drop, but only a checkpoint may do that, because the WAL must contain the matching HardState first.
     pub(crate) fn new(
         inner: Box<dyn StorageBackend>,
         writes_stopped: Arc<AtomicBool>,
@@ -198,7 +199,7 @@ pub(crate) struct PageChecker {
 }
 
 impl PageChecker {
-    /// Syncs the file between two transactions, if that is due for its unsynced bytes.
+    /// Fsyncs the file between transactions if `is_due` returns true for the number of unsynced bytes.
     pub(crate) fn sync_if(&self, is_due: impl FnOnce(usize) -> bool) -> io::Result<()> {
         if !is_due(self.unsynced.load(Ordering::Relaxed)) {
             return Ok(());
@@ -230,8 +231,8 @@ impl PageChecker {
         Ok(((offset / BLOCK as u64..blocks).find(is_known).unwrap_or(blocks), blocks))
     }
 
-    /// Checks about `bytes` from the first known block at or after `offset`. The length of the file must not change
-    /// during the call. Its blocks may change, because redb writes to make space for a read.
+    /// Verifies about `bytes` bytes, starting at the first block at or after `offset` with a known checksum. The file
+    /// length must not change during the call. Blocks may change, because a read can make redb evict dirty pages.
     pub(crate) fn check(&self, offset: u64, bytes: usize) -> io::Result<CheckProgress> {
         let medium = self.medium()?;
         let (first, blocks) = self.next_known(&medium, offset)?;
@@ -244,8 +245,8 @@ impl PageChecker {
             self.unchanged.check(&*medium, block, &read[start..])?;
         }
         for (block, bytes) in (first..).zip(read.chunks_exact_mut(BLOCK)) {
-            // A write changes the sum before it changes the block. So a block is damaged if it differs from a sum that
-            // is the same before and after the read.
+            // A write updates the checksum before the block. So a mismatch means corruption only if the checksum was
+            // the same before and after the read.
             let mut sum = self.sum(block);
             while sum != UNKNOWN && sum != block_checksum(bytes) {
                 medium.read(block * BLOCK as u64, bytes)?;
@@ -258,7 +259,7 @@ impl PageChecker {
         Ok(CheckProgress { end: end * BLOCK as u64, length: blocks * BLOCK as u64 })
     }
 
-    /// Forgets the sums of blocks that become holes.
+    /// Discards the checksums of blocks that are about to become holes.
     pub(crate) fn invalidate(&self, bytes: &std::ops::Range<u64>) {
         let blocks = bytes.start / BLOCK as u64..bytes.end / BLOCK as u64;
         self.unchanged.invalidate(blocks.clone());
@@ -266,12 +267,12 @@ impl PageChecker {
         blocks.for_each(|block| set(&sums, block, UNKNOWN));
     }
 
-    /// Whether the pages that were there at the open have checksums.
+    /// Returns whether checksums are known for the pages that existed when the file was opened.
     pub(crate) fn has_initial_checksums(&self) -> bool {
         self.unchanged.end() > 0
     }
 
-    /// The file without redb's cache and buffer.
+    /// Returns the underlying file, bypassing redb's cache and write buffer.
     pub(crate) fn medium(&self) -> io::Result<Arc<VolumeFile>> {
         self.medium.upgrade().ok_or_else(|| io::Error::other("it is closed"))
     }

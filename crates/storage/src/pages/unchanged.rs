@@ -13,8 +13,8 @@ use crate::trees::PageChecksum;
 /// Marks a block that belongs to no unchanged page.
 const NONE: u64 = 0;
 
-/// For the first block of a page: its packed [`PageChecksum`], which has the highest bit set. For another block of the page:
-/// its distance from the first one.
+/// One entry per block. The first block of a page holds the packed [`PageChecksum`], which has the highest bit set.
+/// Every other block holds its distance from the first block.
 #[derive(Debug, Default)]
 pub(crate) struct UnchangedPages(Vec<AtomicU64>);
 
@@ -31,12 +31,12 @@ impl UnchangedPages {
         }
     }
 
-    /// No page lies at or after this block.
+    /// Returns the block number at which the tracked pages end.
     pub(super) fn end(&self) -> u64 {
         self.0.len() as u64
     }
 
-    /// The page that begins at `block`.
+    /// Returns the checksum of the page that begins at `block`.
     pub(super) fn at(&self, block: u64) -> Option<PageChecksum> {
         PageChecksum::unpack(self.0.get(usize::try_from(block).ok()?)?.load(Ordering::Acquire))
     }

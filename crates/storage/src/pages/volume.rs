@@ -37,7 +37,7 @@ enum Operation {
 enum BlockState {
     Unknown,
     Old,
-    /// It was written after the checkpoint in the file.
+    /// Written since the last on-disk checkpoint.
     New,
     /// Unused. The block may already be a hole.
     Free,
@@ -59,7 +59,7 @@ struct State {
 pub(crate) struct VolumeFile {
     file: Arc<dyn StorageBackend>,
     keeps_backlog: AtomicBool,
-    /// Reads and syncs need no lock while this is false.
+    /// Whether the backlog is non-empty. Reads and fsyncs skip the lock while this is false.
     has_backlog: AtomicBool,
     state: Mutex<State>,
 }
@@ -162,7 +162,7 @@ impl VolumeFile {
         self.file.len().map(Some)
     }
 
-    /// The part of the file's `taken` bytes that is known to be free, counted in runs of `run` blocks.
+    /// Returns how many of the file's `taken` allocated bytes are known to be free, counted in runs of `run` blocks.
     pub(crate) fn free_bytes(&self, taken: u64, run: usize) -> u64 {
         let mut used = 0;
         let mut free = 0;
@@ -189,7 +189,7 @@ impl VolumeFile {
             let slice =
                 ((bytes - freed) as usize / BLOCK).clamp(SLICE_BLOCKS_MIN, SLICE_BLOCKS_MAX);
             let first = end.saturating_sub(slice);
-            // redb also writes to make space for a read. The lock keeps such a write out of the new holes.
+            // A read can make redb evict dirty pages. The lock keeps those writes from racing with the hole punching.
             let mut state = self.state();
             let mut runs: Vec<Range<u64>> = Vec::new();
             let blocks = state.blocks(first..end);
@@ -211,7 +211,7 @@ impl VolumeFile {
             }
             end = first;
         }
-        // Some file systems count the blocks as free only after this.
+        // Some file systems count the blocks as free only after an fsync.
         self.file.sync_data()
     }
 

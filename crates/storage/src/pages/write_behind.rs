@@ -27,7 +27,7 @@ const RUN_BYTES: usize = 1 << 20;
 #[derive(Debug, Default)]
 struct Batch {
     bytes: Vec<u8>,
-    /// Where in `bytes` each block of the file begins.
+    /// Maps each file block number to its offset in `bytes`.
     offsets: BTreeMap<u64, usize>,
 }
 
@@ -76,7 +76,7 @@ impl Batch {
         })
     }
 
-    /// Overwrites `out`, which was read at `offset`, with the newer blocks that it has.
+    /// Overlays this batch's blocks onto `out`, which was read from the file at `offset`.
     fn overlay(&self, offset: u64, out: &mut [u8]) {
         let end = offset + out.len() as u64;
         for (&block, &place) in
@@ -127,7 +127,7 @@ impl WriteBehind {
         done
     }
 
-    /// Starts to write the collected blocks, after the piece before them is written.
+    /// Waits for the batch in flight, then starts writing the collected blocks.
     fn start_write(&self, state: &mut State) -> io::Result<()> {
         wait_for_in_flight(state)?;
         let spare = std::mem::take(&mut state.spare);
@@ -160,7 +160,7 @@ fn check(state: &State) -> io::Result<()> {
     }
 }
 
-/// Waits for the piece that is being written.
+/// Waits until the batch in flight has been written.
 fn wait_for_in_flight(state: &mut State) -> io::Result<()> {
     let Some((batch, thread)) = state.in_flight.take() else { return Ok(()) };
     thread.join().unwrap_or_else(|_| Err(io::Error::other("a write has panicked")))?;
@@ -197,7 +197,7 @@ impl StorageBackend for WriteBehind {
     fn sync_data(&self) -> io::Result<()> {
         self.unless_failed(|state| {
             self.write_all_pending(state)?;
-            // Frees the memory: the file is full, and its readers need the memory more.
+            // Free the buffers: the file has been filled, and the memory is more useful to its readers.
             (state.collected, state.spare) = Default::default();
             self.file.sync_data()
         })

@@ -62,9 +62,9 @@ pub(crate) struct Journal {
     pub(crate) rows: Vec<(Table, Bytes, Option<Bytes>)>,
 }
 
-/// A copy that is being made. If it is dropped early, nothing changes.
+/// A defragmentation in progress. Dropping it early leaves the database file unchanged.
 ///
-/// Between steps it has no lock and no view. So the file can reuse pages that commits free.
+/// It holds neither the writer lock nor a view between steps, so the database can reuse pages that commits free.
 #[derive(Debug)]
 pub struct Defragmentation<'s> {
     storage: &'s Storage,
@@ -90,7 +90,7 @@ struct RecordBatch {
 
 /// Maximum number of syncs of the copy before commits are blocked.
 const SYNCS_MAX: usize = 4;
-/// Bytes of a step that copies the commits which came during a sync of the copy.
+/// Byte budget of a catch-up step, which copies the commits made during an fsync of the copy.
 const SETTLE_BYTES: usize = 1 << 20;
 /// Maximum number of catch-up steps between two syncs. Under heavier load, the final step takes longer.
 const SETTLE_STEPS_MAX: usize = 256;
@@ -159,7 +159,7 @@ impl Storage {
         self.needed_and_available(0).map(|space| space.needed)
     }
 
-    /// Checks that there is space for the rest of a copy that has `copied` bytes of rows.
+    /// Checks that there is disk space to finish a copy that already holds `copied` bytes of rows.
     fn check_space(&self, copied: u64) -> Result<()> {
         let CopySpace { needed, available } = self.needed_and_available(copied)?;
         if available < needed {
@@ -209,7 +209,7 @@ impl Defragmentation<'_> {
         Ok(slice.bytes.len() > budget / 2)
     }
 
-    /// The newest view, and the changes up to it.
+    /// Returns the latest view and the changes committed since the previous step.
     fn begin_step(&self) -> Result<(Arc<View>, Journal)> {
         self.storage.check_space(self.state.all_row_bytes())?;
         let mut writer = self.storage.writer();
@@ -241,7 +241,7 @@ impl Defragmentation<'_> {
             let journal = std::mem::take(&mut journal);
             let next = thread::scope(|scope| {
                 let read = |from| move || RecordBatch::read(view, from, SLICE_BYTES);
-                // Without a thread, the step ends early.
+                // If the thread cannot be spawned, the step ends early.
                 let next = from
                     .and_then(|from| thread::Builder::new().spawn_scoped(scope, read(from)).ok());
                 with_sync_interval(SyncInterval::Long, || {
@@ -349,7 +349,7 @@ impl Defragmentation<'_> {
             slice.spans.first().is_none_or(|(first, ..)| *first >= from),
             "a record is copied once"
         );
-        // The other removed records are not copied yet, or not in the view.
+        // The remaining removals need no action: their records have not been copied yet, and are absent from the view.
         let removed = journal.removed.iter().copied().filter(|removed| *removed < from);
         let removed: Vec<Revision> = removed.collect();
         let mut state = self.state.clone();
@@ -391,7 +391,7 @@ impl Drop for Defragmentation<'_> {
 }
 
 impl RecordBatch {
-    /// Records from `from` on, in one piece of memory.
+    /// Reads about `limit` bytes of records, starting at `from`, into one contiguous buffer.
     fn read(view: &View, from: Revision, limit: usize) -> Result<Self> {
         let mut slice = Self::default();
         let end = Revision { main: i64::MAX, sub: i64::MAX };
@@ -409,7 +409,7 @@ impl RecordBatch {
         Ok(slice)
     }
 
-    /// The revision after the last record.
+    /// Returns the revision at which the next batch starts, or `None` if this batch is empty.
     fn end(&self) -> Option<Revision> {
         self.spans.last().map(|(last, ..)| Revision { sub: last.sub + 1, ..*last })
     }

@@ -40,7 +40,7 @@ pub use space::{COMMIT_BYTES, record_bytes};
 
 /// Bytes in use in an empty store. This is etcd's figure, so that a quota of a few pages works as it does there.
 const EMPTY_BYTES: u64 = 5 * 4096;
-/// Bytes of one read of [`Storage::preload`]. A sync of the log may wait behind it, for 2 ms at 125 MB a second.
+/// Size of one read in [`Storage::preload`]. A WAL fsync may queue behind such a read, for 2 ms at 125 MB/s.
 const PRELOAD_BYTES: usize = 256 << 10;
 
 /// The redb database that stores the applied state. Share it through an `Arc`.
@@ -71,7 +71,7 @@ pub(crate) struct Writer {
     pub(crate) buffered_bytes: u64,
     /// The index that the file must reach before it may be marked as cleanly closed; see [`Options::has_log`].
     complete_at: u64,
-    /// The changes that a copy in progress still needs. None without such a copy.
+    /// Changes that a running defragmentation has yet to copy. `None` if none is running.
     pub(crate) journal: Option<Journal>,
     space: space::SpaceState,
 }
@@ -157,16 +157,16 @@ impl Storage {
         writer.complete_at = writer.complete_at.min(index);
     }
 
-    /// Writes `commit` as a whole or not at all. Readers see it when the call returns, and the commit before it until
-    /// then.
+    /// Writes `commit` atomically. Readers see the previous commit until the new one is published, just before this
+    /// call returns.
     ///
-    /// There is one call at a time, and others wait. [`Durability::Checkpoint`] also makes all earlier buffered commits
-    /// durable. Before that, the log must have a synced HardState whose commit index is at least as high.
+    /// Concurrent calls are serialized. [`Durability::Checkpoint`] also makes all earlier buffered commits durable.
+    /// Before a checkpoint, the WAL must contain an fsynced HardState whose commit index is at least the applied index.
     ///
     /// # Errors
-    /// After [`Error::OutOfOrder`], and [`Error::NoSpace`] with `usable`, nothing was changed. After any other error,
-    /// also one of an earlier read, this handle writes nothing more ([`Error::Stopped`]). Then the next start brings
-    /// the file up to date from the log.
+    /// [`Error::OutOfOrder`], and [`Error::NoSpace`] with `usable` set, leave the file unchanged. After any other
+    /// error, including one from an earlier read, this handle rejects all writes ([`Error::Stopped`]). The next startup
+    /// then brings the file up to date from the WAL.
     pub fn commit(&self, commit: &Commit, durability: Durability) -> Result<()> {
         let records = commit.records.iter().map(|(revision, Record { tombstone, bytes })| {
             (*revision, NewRecord::Plain { tombstone: *tombstone, bytes })
@@ -177,10 +177,10 @@ impl Storage {
         self.write(commit, records, durability)
     }
 
-    /// As [`commit`](Self::commit).
+    /// Like [`commit`](Self::commit), but for records that are already encoded.
     ///
     /// # Errors
-    /// As [`commit`](Self::commit).
+    /// Same as [`commit`](Self::commit).
     pub fn commit_encoded(&self, encoded: &EncodedCommit, durability: Durability) -> Result<()> {
         self.write(&encoded.commit, encoded.records(), durability)
     }
@@ -347,13 +347,14 @@ impl Storage {
         Ok(Some(pages.bytes))
     }
 
-    /// Bytes that have changed since the last count of the pages, or 0 if that count is still good.
+    /// Returns the number of bytes changed since the last page count, or 0 if no recount is due.
     pub fn uncounted_bytes(&self) -> u64 {
         let (rows, pages) = self.view().rows_and_pages();
         pages.overdue_bytes(rows)
     }
 
-    /// Whether writes wait in memory for space. Then the last checkpoint may not be durable yet.
+    /// Returns whether writes are queued in memory because the disk is full. If so, the last checkpoint may not be
+    /// durable yet.
     pub fn has_backlog(&self) -> bool {
         self.writer().file.pages.medium().is_ok_and(|file| file.has_backlog())
     }
@@ -475,7 +476,7 @@ impl Writer {
         };
     }
 
-    /// Takes the changes that a copy needs to reach the last commit.
+    /// Takes the journal of changes that a running defragmentation has yet to copy.
     pub(crate) fn take_journal(&mut self) -> Journal {
         self.journal.as_mut().map(std::mem::take).unwrap_or_default()
     }

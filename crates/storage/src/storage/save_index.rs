@@ -29,7 +29,7 @@ const STALE_ROWS: usize = 16;
 pub struct IndexStatus {
     /// How much has changed since the index was saved, in bytes of records. None without an index.
     pub changed_bytes: Option<u64>,
-    /// Bytes of the rows of its table, also the stale ones.
+    /// Total size of the rows in the index table, including stale rows.
     pub bytes: u64,
 }
 
@@ -41,10 +41,11 @@ pub struct IndexWriter<'s> {
 }
 
 impl Storage {
-    /// The saved index, for a start. None if there is none, or if a damaged page might be read without an error.
+    /// Returns the saved index for use at startup. Returns `None` if there is none, or if page corruption could go
+    /// undetected.
     ///
     /// # Errors
-    /// As [`Self::check_index`].
+    /// Same as [`Self::check_index`].
     pub fn saved_index(&self) -> Result<Option<impl SavedIndex + use<>>> {
         // Hold the writer lock so that the view and the table belong to the same commit.
         let writer = self.writer();
@@ -56,8 +57,8 @@ impl Storage {
         Ok(Some(IndexView { table: IndexTable::open(&writer.file)?, view, index }))
     }
 
-    /// Reads all rows of the index, also the stale ones. After damage, this handle is stopped. A new one can
-    /// [`defragment`](Self::defragment) the file, which leaves the index out.
+    /// Verifies all index rows, including stale ones. Corruption stops this handle. A new handle can then
+    /// [`defragment`](Self::defragment) the file, which drops the index.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
@@ -89,7 +90,7 @@ impl Storage {
 }
 
 impl IndexWriter<'_> {
-    /// Begins a new index, which must get the changes up to the returned revision.
+    /// Begins a new index. The caller must include all changes up to the returned revision.
     pub fn begin(&mut self) -> Revision {
         let mut writer = self.storage.writer();
         let through = writer.last.unwrap_or_default();

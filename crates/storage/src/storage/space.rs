@@ -49,17 +49,17 @@ const RUN_PAGES: usize = 16;
 
 /// A volume counts as full if less than 1/n of the margin is free.
 const FULL_VOLUME_DIVISOR: u64 = 8;
-/// The most consecutive times that blocks are freed for a queued write without progress. After that, the write waits
-/// for the next call.
+/// Maximum number of consecutive attempts to free blocks for a queued write without progress. After that, the write
+/// stays queued until the next call.
 const RETRIES_MAX: u64 = 16;
 
-/// What the writer knows about the space.
+/// The writer's view of the disk space situation.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceState {
     /// Another program has filled the volume, and there has not been plenty of space since.
     is_contested: bool,
     has_holes: bool,
-    /// The size that the margin's file last failed to reach. Some file systems cannot reserve space.
+    /// The last size to which the margin file could not be grown. Some file systems cannot reserve space.
     refused_bytes: u64,
 }
 
@@ -240,7 +240,7 @@ impl SpaceManager<'_> {
         let reserved = self.storage.medium.reserved();
         let full_margin = Margin::Data.bytes(&space);
         if space.available > reserved + LOG_FILE_BYTES {
-            // The log has its space, or is on another volume.
+            // The WAL has enough space, or is on another volume.
             return Ok(false);
         }
         self.find_free_pages()?;

@@ -26,7 +26,7 @@ pub(super) struct Contents {
     /// The allocated blocks.
     taken: BTreeSet<u64>,
     pub(super) reads: usize,
-    /// The steps that fail, and their error.
+    /// The operations that fail, as letters like those in `steps`, and the error that they return.
     pub(super) fails: Option<(&'static str, io::ErrorKind)>,
     /// Remaining bytes that writes may allocate. Space released from the margin is added to this.
     pub(super) writable: Option<u64>,
@@ -45,7 +45,7 @@ impl File {
         std::mem::take(&mut self.get().steps)
     }
 
-    /// Changes the number of rows in a page. A second call undoes that.
+    /// Corrupts a page by flipping a bit in its row count. A second call undoes that.
     pub(super) fn flip(&self, block: u64) {
         self.get().bytes[block as usize * BLOCK + 2] ^= 1;
     }
@@ -147,7 +147,7 @@ impl Disk {
         Storage::open_on(Arc::new(self.clone()), options).map(|(storage, _)| storage)
     }
 
-    /// Without a cache, each read reaches the file.
+    /// Opens the store without a cache, so that every read reaches the file.
     pub(super) fn open(&self) -> Result<Storage> {
         self.open_with(Options { cache_bytes: 0, ..Options::default() })
     }
@@ -242,7 +242,7 @@ pub(super) fn checkpoint(storage: &Storage, commit: Commit) {
     storage.commit(&commit, Durability::Checkpoint).unwrap();
 }
 
-/// A store with records of this length, from revision 0 on.
+/// Returns a store with `count` records of `length` bytes each, starting at revision 0.
 pub(super) fn filled(count: i64, length: usize) -> (Disk, Storage) {
     let disk = Disk::default();
     let storage = disk.open().unwrap();

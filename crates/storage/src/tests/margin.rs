@@ -7,7 +7,7 @@ use super::disk::{Disk, MIB, PAGE, adding, checkpoint, filled, mains, removing};
 use super::free_pages::emptied;
 use crate::{COMMIT_BYTES, Commit, Durability, Margin, Medium, Options, Storage};
 
-/// The space for new data, on a volume with this many bytes.
+/// Returns the space left for new data when the volume has `available` bytes free.
 fn spare(disk: &Disk, storage: &Storage, available: u64, wanted: u64) -> u64 {
     disk.get().available = Some(available);
     storage.spare_bytes(wanted, Margin::Data).unwrap()
@@ -17,7 +17,7 @@ fn taken(disk: &Disk) -> u64 {
     disk.space().unwrap().used
 }
 
-/// A checkpoint writes a byte for each page.
+/// Returns the size of the allocator state that a checkpoint writes: one byte per page.
 fn allocator(disk: &Disk) -> u64 {
     taken(disk) / PAGE
 }
@@ -223,7 +223,7 @@ fn a_copy_gets_free_pages_only_if_it_lacks_space_and_they_are_enough() {
         taken(&disk) < before
     };
     assert!(!gets_pages(9 * MIB - 1));
-    // A MiB of free pages stands in for the margin.
+    // One MiB of free pages is kept to make up for the undersized margin file.
     disk.reserve(3 * MIB);
     let least = storage.bytes_for_copy().unwrap() + MIB - free(&disk, &storage, 1);
     assert_eq!([least - 1, least].map(gets_pages), [false, true]);

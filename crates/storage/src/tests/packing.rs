@@ -4,12 +4,12 @@ use super::disk::{Disk, PAGE, adding, at, checkpoint, filled, mains, record, rem
 use super::pages::pages_of;
 use crate::{Commit, Durability, Storage};
 
-/// The value of a row that takes this many bytes of its leaf.
+/// Returns the record length for which a row occupies `bytes` bytes of a leaf, including overhead.
 const fn row(bytes: usize) -> usize {
     bytes - 25
 }
 
-/// The pages that a removal frees.
+/// Removes the given records and returns the number of pages freed.
 fn freed(storage: &Storage, removed: &[i64]) -> u64 {
     let before = storage.count_pages().unwrap();
     let mut kept = mains(&storage.view()).unwrap();

@@ -1,4 +1,4 @@
-//! Which pages have a checksum, when it is forgotten, and which pages may become holes.
+//! Tests which pages have checksums, when those are invalidated, and which pages may become holes.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ fn checked(file: &File) -> ChecksummedBackend {
     checked_through(file, Box::new(file.clone()))
 }
 
-/// The pages of `file`, as `backend` reads and writes them.
+/// Wraps `backend` in a checksumming layer that knows the page checksums of `file`.
 pub(super) fn checked_through(file: &File, backend: Box<dyn StorageBackend>) -> ChecksummedBackend {
     let mut unchanged = UnchangedPages::default();
     pages_of(file, true).into_iter().for_each(|(block, sum)| unchanged.add(block, sum));

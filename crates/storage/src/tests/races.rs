@@ -42,7 +42,8 @@ impl StorageBackend for Racing {
     }
 }
 
-/// Pages in which `block` changes after each read: `w` writes it, `p` writes a part, `f` flips a bit, `-` does nothing.
+/// Returns a backend in which `block` changes after each read, following one character of `changes` per read. `w`
+/// writes the block, `p` writes part of it, `f` flips a bit and `-` does nothing.
 fn racing(file: &File, block: u64, changes: &str) -> Arc<ChecksummedBackend> {
     let (actions, waiting) = mpsc::channel::<Action>();
     let pages = Arc::new(checked_through(file, Box::new(Racing(file.clone(), waiting.into()))));

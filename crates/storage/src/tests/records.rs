@@ -117,7 +117,7 @@ fn a_record_with_flags_of_a_later_format_is_refused() {
     assert_eq!(error.to_string(), "unknown flags of record 1.0");
 }
 
-/// Files in the early formats contain such rows.
+/// Files in older formats contain multi-page rows.
 #[test]
 fn a_row_of_several_pages_stays_between_removed_records() {
     let (_, storage) = filled(9, 20);

@@ -19,7 +19,7 @@ use etched_storage::{
 };
 use redb::StorageBackend;
 
-/// One step that reached the medium.
+/// One operation performed on the medium.
 #[derive(Debug, Clone)]
 pub enum Step {
     Write(usize, u64, Vec<u8>),
@@ -43,7 +43,7 @@ pub struct Disk {
     pub space_lies: bool,
     /// Bytes that were read.
     pub read: usize,
-    /// After this many bytes, each read fails as at a bad sector.
+    /// After this many bytes have been read, every read fails with a bad-sector error.
     pub readable: Option<usize>,
     locked: Vec<bool>,
 }
@@ -376,7 +376,7 @@ impl Workload {
         commit
     }
 
-    /// Commits until the file holds some pages of everything, then makes a checkpoint.
+    /// Applies `commits` random commits and then a checkpoint.
     pub fn fill(&mut self, storage: &Storage, commits: usize, records: usize) {
         for _ in 0..commits {
             let commit = self.commit(records);

@@ -55,7 +55,8 @@ fn large_records_get_the_space_of_single_free_pages_and_are_then_refused() {
 
 #[test]
 fn without_holes_a_full_store_frees_itself_and_uses_its_free_pages_again() {
-    // The length of the new records, the runs in which old ones are removed, and how many new ones must fit.
+    // Each case gives the new records' length, the run length of the removed old records, and how many new records must
+    // fit.
     for (length, run, least) in [(3900, 1, 500), (20_000, 650, 100), (20_000, 1, 0)] {
         let (disk, storage) = on_volume();
         disk.disable_hole_punching();

@@ -1,4 +1,5 @@
-//! Space, holes and locks of segments on Linux. Where a file system lacks one of them, `portable` takes its place.
+//! Preallocation, hole detection and segment locks on Linux. Falls back to `portable` if the file system lacks a
+//! feature.
 
 use std::fs::File;
 use std::io;

@@ -100,11 +100,10 @@ pub trait DiskFile: Send + Sync + 'static {
     }
 }
 
-/// Opens a file that will only be read. Opens it for writing if that is allowed, because only then its lock is
-/// exclusive.
+/// Opens a file that will only be read. Requests write access if permitted, because an exclusive lock requires it.
 ///
 /// # Errors
-/// The operating system's.
+/// Any I/O error.
 pub fn open_to_read<D: Disk>(disk: &D, path: &Path) -> io::Result<D::File> {
     match disk.open(path, OpenMode::Write) {
         Err(error)

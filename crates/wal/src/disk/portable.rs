@@ -1,4 +1,5 @@
-//! Space, holes and locks of segments without Linux's calls, as on macOS. There, etcd locks with `flock` too.
+//! Preallocation, hole detection and segment locks without Linux-specific system calls, as on macOS. etcd also uses
+//! `flock` on such systems.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -35,7 +36,7 @@ fn add_space(file: &File, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// The file gets its space when it is written.
+/// Does nothing: blocks are allocated when they are written.
 #[cfg(not(target_os = "macos"))]
 fn add_space(_: &File, _: u64) -> io::Result<()> {
     Ok(())

@@ -1,4 +1,4 @@
-//! The log's disk interface on the operating system.
+//! Implements the WAL's disk interface on the real file system.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
@@ -59,7 +59,8 @@ impl Disk for RealDisk {
         self.create_dir(parent_dir)?;
         match DirBuilder::new().mode(0o700).create(dir) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => Ok(()),
-            // A link to a directory that does not exist yet. A link to itself gives another error.
+            // `dir` may be a dangling symlink, in which case its target is created. A symlink loop fails with a
+            // different error.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => match dir.metadata() {
                 Err(missing) if missing.kind() == io::ErrorKind::NotFound => {
                     self.create_dir(&parent_dir.join(std::fs::read_link(dir)?))

@@ -176,7 +176,7 @@ fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
     assert!(error.to_string().ends_with("free space on that file system"));
     let beyond = wal.appended_bytes().checked_sub(SEGMENT / 4 * 3).unwrap();
     assert!(beyond <= SEGMENT / 32 + 100, "{beyond}");
-    // A state that is not written yet counts too.
+    // A hard state that is still buffered counts too.
     wal.save(Some(&HardState { term: 1, vote: 1, commit: wal.last_index() }), &[], false).unwrap();
     assert_eq!(wal.bytes_until_full(), Some(SEGMENT - wal.appended_bytes()));
 }

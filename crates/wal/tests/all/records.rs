@@ -35,7 +35,7 @@ fn mark(index: u64) -> SnapshotMark {
     SnapshotMark { index, term: 1, conf_state }
 }
 
-/// Appends a committed entry. Returns the bytes of the log before it.
+/// Appends a committed entry, and returns the WAL's size before the append.
 fn append(wal: &mut Wal, bytes: usize) -> usize {
     let before = wal.appended_bytes();
     let index = wal.last_index() + 1;
@@ -43,7 +43,7 @@ fn append(wal: &mut Wal, bytes: usize) -> usize {
     before as usize
 }
 
-/// The writes and the syncs since the last call.
+/// Returns the number of writes and fsyncs since the last call.
 fn operations(wal: &mut Wal) -> (usize, usize) {
     let mut times = IoTimes::default();
     wal.take_times(&mut times);
@@ -154,7 +154,7 @@ fn a_flipped_bit_in_the_last_entry_is_no_torn_write() {
     let segment = &segments(temp.path())[0];
     change(segment, |bytes| bytes[start + 50] ^= 1);
     assert!(matches!(damage(temp.path()), Damage::Crc { .. }));
-    // An unused bit of the length.
+    // Flip an unused bit of the frame's length field.
     change(segment, |bytes| (bytes[start + 50], bytes[start + 7]) = (7, bytes[start + 7] ^ 0x10));
     assert!(matches!(damage(temp.path()), Damage::Frame { .. }));
 }
