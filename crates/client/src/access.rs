@@ -12,9 +12,9 @@ pub struct ClientConfig {
     pub endpoints: Vec<String>,
     /// Certificate, key and CA of the client.
     pub tls: TlsInfo,
-    /// Accept any certificate of the cluster.
+    /// Whether to skip verification of the server's certificate.
     pub skip_verify: bool,
-    /// Use TLS also without a certificate or a CA: etcdctl's `--insecure-transport=false`.
+    /// Whether to use TLS even if no certificate or CA is configured, like etcdctl's `--insecure-transport=false`.
     pub needs_tls: bool,
     /// Name and password of a user.
     pub user: Option<(String, String)>,
@@ -30,7 +30,8 @@ pub struct Timeouts {
     pub command: Option<Duration>,
     /// Pause between two pings. etcd disconnects clients that ping more often than every 5 s.
     pub keepalive: Duration,
-    /// Timeout for a ping response. It is long because a copy writes its file on the same thread.
+    /// Timeout for a ping response. It is long because the thread that handles pings may be blocked writing a copy to
+    /// disk.
     pub keepalive_timeout: Duration,
 }
 

@@ -42,7 +42,7 @@ pub struct Channel {
     origin: Uri,
     command_timeout: Duration,
     pub endpoint: Arc<Endpoint>,
-    /// The expiry of the certificate that the server has shown.
+    /// The expiry of the certificate that the server presented.
     pub certificate: Option<Arc<etched_tls::Expiry>>,
     pub token: Option<HeaderValue>,
 }
@@ -148,7 +148,7 @@ impl Channel {
     /// # Errors
     /// [`Error`].
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
-        // The only linearizable request whose response has the auth revision as well.
+        // AuthStatus is the only linearizable request whose response also contains the auth revision.
         let status_response =
             self.with_deadline(self.auth().auth_status(pb::AuthStatusRequest {})).await?;
         let pb::AuthStatusResponse { header, enabled: auth_enabled, auth_revision } =

@@ -1,4 +1,4 @@
-//! Chooses an endpoint, connects and logs in. Says which setting is wrong if TLS fails.
+//! Selects an endpoint, connects and logs in. If TLS fails, reports which setting is likely to be wrong.
 
 use std::io;
 use std::sync::Arc;

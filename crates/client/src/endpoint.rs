@@ -14,13 +14,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
-/// Time between two TCP keepalive probes on a silent connection. The kernel of the server answers them.
+/// Interval between TCP keepalive probes on an idle connection. The server's kernel responds to them.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// The connection ends if the server does not acknowledge sent data within this time; as in gRPC's clients.
+/// The connection is closed if the server does not acknowledge sent data within this time, as in gRPC clients.
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT_MS: u32 = 20_000;
 
-/// A connection, whatever its transport.
+/// A byte stream over TCP or a Unix socket, with or without TLS.
 pub trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for S {}
 
@@ -40,7 +40,7 @@ enum Address {
 }
 
 impl Endpoint {
-    /// Reads an endpoint. `secure` decides whether one without a scheme uses TLS.
+    /// Parses an endpoint. `secure` determines whether an endpoint without a scheme uses TLS.
     pub fn parse(text: &str, secure: bool) -> Self {
         let text = text.trim();
         let (scheme, rest) = split_scheme(text);
@@ -82,7 +82,7 @@ impl Endpoint {
         Self { secure: true, ..self.clone() }
     }
 
-    /// The name that its certificate must be for.
+    /// Returns the host name against which the server's certificate is verified.
     fn host(&self) -> &str {
         let host = self.authority.rsplit_once(':').map_or(&*self.authority, |(host, _)| host);
         host.trim_start_matches('[').trim_end_matches(']')
@@ -96,7 +96,7 @@ impl Endpoint {
         Ok(self.connect_with_expiry(tls).await?.0)
     }
 
-    /// Also returns the expiry of the server's certificate.
+    /// Like `connect`, but also returns the expiry of the server's certificate.
     pub(crate) async fn connect_with_expiry(
         &self,
         tls: &etched_tls::Client,
@@ -104,7 +104,7 @@ impl Endpoint {
         self.connect_for(b"h2", tls).await
     }
 
-    /// With TLS, offers only this protocol in ALPN.
+    /// Connects to the endpoint. With TLS, `protocol` is the only protocol offered in ALPN.
     pub(crate) async fn connect_for(
         &self,
         protocol: &[u8],
@@ -155,7 +155,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// The scheme in lower case, which may be empty, and the rest.
+/// Splits an endpoint into its lowercase scheme, which may be empty, and the remainder.
 fn split_scheme(text: &str) -> (String, &str) {
     let short = || {
         text.split_once(':').filter(|(scheme, rest)| {
@@ -170,7 +170,7 @@ fn split_scheme(text: &str) -> (String, &str) {
 fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
     set_tcp_keepidle(stream, KEEPALIVE_INTERVAL)?;
     set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
-    // Other systems have no such option. There, the pings of HTTP/2 end the connection.
+    // Other systems lack this option, and rely on HTTP/2 pings to detect a dead connection.
     #[cfg(target_os = "linux")]
     rustix::net::sockopt::set_tcp_user_timeout(stream, TCP_USER_TIMEOUT_MS)?;
     Ok(set_socket_keepalive(stream, true)?)

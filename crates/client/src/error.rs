@@ -24,10 +24,10 @@ pub enum Error {
     /// The TLS settings do not match the server's. `hint` names the flags to check.
     #[error("{reason}; {hint}")]
     Tls { reason: String, hint: &'static str },
-    /// The cluster refuses the name or the password.
+    /// The cluster rejected the user name or password.
     #[error("{0}; check --user and --password")]
     Login(String),
-    /// The request needs a login, or a new one.
+    /// The request needs authentication, or its token is no longer valid.
     #[error("{0}")]
     Unauthenticated(String),
     /// The user lacks a permission.
@@ -39,7 +39,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Why a watch was canceled. etcd sends only a text, which may begin with a code.
+    /// Classifies the cancel reason of a watch. etcd sends only text, which may start with a gRPC status code.
     pub fn from_cancel_reason(reason: &str) -> Self {
         let description = reason.rsplit("desc = ").next().unwrap_or(reason);
         match Self::from(Status::unknown(description)) {

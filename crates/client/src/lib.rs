@@ -1,10 +1,10 @@
-//! The one client of other etcd clusters: endpoints, TLS, login, failover and the classes of errors.
+//! The shared client for connecting to etcd clusters: endpoints, TLS, login, failover and error classification.
 //!
 //! ```text
 //! ClientConfig ──> Client ──connect──> Channel ──> tonic's generated clients
 //! ```
-//! A [`Channel`] is one connection to one member, and never reconnects. So a caller knows which answers come from the
-//! same member. The crate knows neither the store nor raft.
+//! A [`Channel`] is one connection to one member, and never reconnects. A caller therefore knows which responses come
+//! from the same member. This crate depends on neither the store nor raft.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -41,8 +41,8 @@ pub async fn metrics_page(
     Ok(MetricsPage { text: String::from_utf8(body.into()).map_err(io::Error::other)?, date })
 }
 
-/// Uses HTTP/1. Without TLS, etcd gives every HTTP/2 connection to gRPC, and a member of etched that has not joined its
-/// cluster does not answer HTTP/2.
+/// Requests `/metrics` over HTTP/1. Without TLS, etcd routes every HTTP/2 connection to gRPC. An etched member also
+/// does not serve HTTP/2 until it has joined its cluster.
 async fn get(
     endpoint: &Endpoint,
     tls: &etched_tls::Client,

@@ -59,7 +59,7 @@ impl Watch {
     /// Requests a progress notification. The member responds once it has sent all changes.
     pub fn request_progress(&self) {
         let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-        // If the last request is still waiting, its response is enough.
+        // If an earlier request is still queued, its response serves this one too.
         let _ = self.requests.try_send(pb::WatchRequest { request_union: Some(request) });
     }
 

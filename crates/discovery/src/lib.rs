@@ -83,7 +83,7 @@ pub async fn join(
     Ok(found)
 }
 
-/// Reads `name=url,name=url`, where a name may occur several times. None if a URL is invalid.
+/// Parses `name=url,name=url`, where a name may occur several times. Returns None if a URL is invalid.
 pub fn read_members(text: &str) -> Option<Vec<InitialMember>> {
     let mut members: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for item in text.split(',').filter(|item| !item.is_empty()) {
@@ -127,7 +127,7 @@ fn clean_path(path: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// A member as it registered itself.
+/// A member's entry in the discovery service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct RegisteredMember {
     key: String,
@@ -184,7 +184,7 @@ impl Members {
 struct Registration<S> {
     keys: RegistryKeys,
     service: S,
-    /// Failed requests since the last response.
+    /// Number of consecutive failed requests.
     retries: u32,
 }
 
@@ -241,7 +241,7 @@ impl<S: DiscoveryService> Registration<S> {
         Ok((members, size))
     }
 
-    /// Reads the members or the size, and tries again until the service answers.
+    /// Reads the member keys if `members` is set, and otherwise the size key. Retries until the service responds.
     async fn get_with_retry(&mut self, step: &'static str, members: bool) -> Vec<KeyValue> {
         let key = if members { &self.keys.members } else { &self.keys.size }.clone();
         loop {

@@ -1,7 +1,7 @@
-//! A small client of etcd's gRPC API for discovery. Each request has its own connection.
+//! A minimal etcd gRPC client for discovery. Each request opens a new connection.
 //!
-//! A request tries the endpoints in turn, beginning with the one that answered last. Each endpoint gets an equal share
-//! of the remaining time, so that an endpoint that never answers does not use up the time of the others.
+//! A request tries the endpoints in order, starting with the one that responded last. Each endpoint gets an equal share
+//! of the remaining time, so that an unresponsive endpoint cannot use up the whole timeout.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 
 use super::service::{DiscoveryService, KeyValue, ServiceError};
 
-/// The reason when an endpoint takes too long.
+/// The error message for an endpoint that times out.
 const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
 
 /// A client of the discovery service.
@@ -49,8 +49,8 @@ impl Registry {
         Ok(Self { client: Client::new(&access)?, request_timeout, token: None })
     }
 
-    /// Tries one endpoint after the other, until one gives a response that does not depend on the endpoint.
-    /// Unlike [`Client::connect`], this has one deadline for all endpoints, and its errors name no client flags.
+    /// Tries each endpoint until one succeeds, or returns an error that every endpoint would return. Unlike
+    /// [`Client::connect`], this uses one deadline for all endpoints, and its errors mention no client flags.
     async fn call_with_failover<A>(
         &mut self,
         ask: impl AsyncFn(Channel) -> Result<Response<A>, Status>,

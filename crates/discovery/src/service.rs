@@ -5,7 +5,7 @@
 #[error("{0}")]
 pub(super) struct ServiceError(pub(super) String);
 
-/// A key of the discovery service.
+/// A key-value pair stored in the discovery service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct KeyValue {
     pub(super) key: String,
@@ -15,7 +15,7 @@ pub(super) struct KeyValue {
 
 /// The requests to the discovery service.
 pub(super) trait DiscoveryService {
-    /// All keys with this prefix, or the one key of this name.
+    /// Reads all keys that start with `key` if `prefix` is set, and otherwise only `key` itself.
     async fn get(&mut self, key: &str, prefix: bool) -> Result<Vec<KeyValue>, ServiceError>;
 
     async fn put(&mut self, key: &str, value: &str) -> Result<(), ServiceError>;

@@ -1,4 +1,4 @@
-//! The limit of open files, which limits the connections.
+//! Reads and raises the process's open-file limit, which bounds the number of connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -26,9 +26,10 @@ const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// library's queues short, where a small frame costs far more memory than its length. It also means that other
 /// connections wait behind only about a hundred requests from this one.
 const READ_BYTES_MAX: usize = 32 << 10;
-/// See [`BufferedSocket::shorten_reads`]. The library then has a buffer of the next power of two.
+/// Maximum size of a read after [`BufferedSocket::shorten_reads`]. The HTTP/1 library's buffer then stops growing at
+/// the next power of two.
 const SHORT_READ_BYTES: usize = 30 << 10;
-/// Buffers that a thread keeps for the next turn of any of its connections.
+/// Maximum number of empty send buffers that a thread keeps for reuse by its connections.
 const SPARE_BUFFERS_MAX: usize = 4;
 
 thread_local! {
@@ -121,10 +122,10 @@ impl<S: AsyncRead + Unpin> BufferedSocket<S> {
     }
 }
 
-/// Runs a connection that has a handle of `socket`. After each turn, writes the bytes that it has buffered.
+/// Drives `connection`, which writes through a handle to `socket`. Flushes the buffered bytes after each poll.
 ///
 /// # Errors
-/// The error of the connection or of a write.
+/// The connection fails, or a write to the socket fails.
 pub async fn run_buffered<S, C, E>(
     socket: &BufferedSocket<S>,
     mut connection: Pin<&mut C>,
@@ -139,8 +140,8 @@ where
         loop {
             socket.0.borrow_mut().write_blocked = false;
             if let Poll::Ready(result) = connection.as_mut().poll(cx) {
-                // The connection may have ended without waiting for its last writes. They are written as far as the
-                // kernel accepts them.
+                // The connection may have ended without waiting for its last writes. Flush as much as the kernel
+                // accepts without blocking.
                 let _ = socket.0.borrow_mut().poll_flush_all(cx);
                 return Poll::Ready(result);
             }
@@ -159,11 +160,11 @@ struct SocketState<S> {
     stream: S,
     /// Bytes that were read ahead of the connection's reader.
     peeked: Vec<u8>,
-    /// Bytes that were read since the turn began.
+    /// Number of bytes read during the current poll of the connection.
     read: usize,
     has_short_reads: bool,
     send_buf: SendBuffer,
-    /// Whether a write found no capacity in this turn.
+    /// Whether a write found the buffer full during the current poll of the connection.
     write_blocked: bool,
     /// Whether the stream may have buffered data itself. TLS does that, a socket does not.
     unflushed: bool,
@@ -305,7 +306,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
         true
     }
 
-    /// Does nothing. The end of the turn flushes.
+    /// Does nothing, because `run_buffered` flushes after each poll of the connection.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -32,7 +32,7 @@ pub struct CallContext {
 }
 
 impl CallContext {
-    /// Notes that the call has to wait. Returns [`Self::waits_since`].
+    /// Records that the call has to wait, and returns [`Self::waits_since`].
     pub fn begin_waiting(&mut self) -> Instant {
         *self.waits_since.get_or_insert_with(Instant::now)
     }
@@ -42,7 +42,8 @@ impl CallContext {
 #[derive(Debug)]
 pub struct CallerResolver {
     connection: CallerId,
-    /// A hash of the last credentials, and their caller. This avoids verifying a signed token twice per call.
+    /// A hash of the most recent credentials, and the caller that they resolved to. This avoids verifying a signed
+    /// token twice per call.
     last: Cell<Option<(u64, CallerId)>>,
 }
 

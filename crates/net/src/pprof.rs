@@ -13,7 +13,7 @@ use prost::Message;
 use crate::grpc::{Body, gzip};
 use crate::plain::{query_values, set_content_type, text};
 
-/// All paths begin with this.
+/// The path prefix of all profiling endpoints.
 pub const PREFIX: &str = "/debug/pprof/";
 /// Default length of a profile in seconds, as in Go.
 const DEFAULT_SECONDS: u64 = 30;

@@ -33,7 +33,7 @@ pub fn is_wildcard(name: &str) -> bool {
     resolve(name).is_ok_and(|address| is_unspecified(&address))
 }
 
-/// The address of a client. If it has connected by IPv4 to an IPv6 socket, this is its IPv4 address.
+/// Converts an IPv4-mapped address to plain IPv4. An IPv6 socket reports its IPv4 clients in the mapped form.
 pub fn canonical(remote: SocketAddr) -> SocketAddr {
     SocketAddr::new(remote.ip().to_canonical(), remote.port())
 }
@@ -62,7 +62,7 @@ fn listen_everywhere<L>(
     match error.raw_os_error().map(Errno::from_raw_os_error) {
         // The machine has no IPv6.
         Some(Errno::AFNOSUPPORT | Errno::PROTONOSUPPORT | Errno::ADDRNOTAVAIL) => {}
-        // Another program may have the port on IPv6 only.
+        // Another program may be using the port on IPv6 only.
         Some(Errno::ADDRINUSE) if address.is_ipv4() => {}
         _ => return Err(error),
     }
@@ -99,7 +99,8 @@ pub fn set_keepalive(stream: &TcpStream) -> Result<(), Errno> {
     set_socket_keepalive(stream, true)
 }
 
-/// As in Go, `localhost` and an IPv4-mapped IPv6 address mean their IPv4 addresses. An empty host means all addresses.
+/// Resolves a listen address as Go does. `localhost` and IPv4-mapped IPv6 addresses resolve to IPv4, and an empty host
+/// means all addresses.
 fn resolve(name: &str) -> io::Result<SocketAddr> {
     if let Some(port) = name.strip_prefix(':').and_then(|port| port.parse().ok()) {
         return Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
@@ -125,7 +126,7 @@ fn listen(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::TcpList
 fn bind_socket(address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
     if address.is_ipv6() {
-        // This overrides the default of the machine.
+        // Set IPV6_V6ONLY explicitly, so that the system default does not matter.
         set_ipv6_v6only(&socket, !is_unspecified(&address))?;
     }
     socket.set_reuseaddr(true)?;

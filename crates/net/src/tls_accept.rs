@@ -45,7 +45,7 @@ const PLAIN_HTTP_RESPONSE: &[u8] =
 /// The first byte of a TLS connection: a handshake record. HTTP never begins with it.
 pub const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// Accepts TLS connections of clients or of members, with their certificates and rules.
+/// Accepts TLS connections from clients or peers, using the configured certificates and verification rules.
 #[derive(Clone)]
 pub struct TlsAcceptor {
     state: Arc<AcceptorState>,
@@ -90,8 +90,8 @@ impl TlsAcceptor {
         Self { state: Arc::new(state), compare_names: false }
     }
 
-    /// An acceptor that shares the limits of this one, and compares the names in a client's certificate with its address,
-    /// unless the settings skip that.
+    /// Returns an acceptor that shares this one's limits, and also checks the names in a client's certificate against
+    /// its remote address. The check stays off if `skip_client_san_verification` is set.
     #[must_use]
     pub fn comparing_names(&self) -> Self {
         Self { compare_names: !self.tls().info().skip_client_san_verification, ..self.clone() }
@@ -102,8 +102,8 @@ impl TlsAcceptor {
         &self.state.tls
     }
 
-    /// Whether a client begins with a TLS handshake, on an address that also accepts connections without TLS. None if
-    /// it sends nothing in time, or if too many others wait.
+    /// Returns whether the client starts with a TLS handshake, for listeners that accept both TLS and plaintext.
+    /// Returns None if the client sends nothing in time, or if too many connections are pending.
     pub async fn begins_secure(&self, stream: &impl Peek) -> io::Result<Option<bool>> {
         let first = self.state.pending_connections.wait_for(stream.begins_secure());
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, first).await {
@@ -262,18 +262,18 @@ where
     }
 }
 
-/// A connection before its handshake, from which a limited number of bytes is read.
+/// Wraps a connection before its handshake, and limits how many bytes are read for the ClientHello.
 struct HelloReader<S> {
     stream: S,
     left: usize,
     /// The received bytes, for the error message if rustls refuses them.
     read: Vec<u8>,
-    /// The alert of rustls. Nothing else is written before the handshake.
+    /// The alert that rustls wrote, if any. rustls writes nothing else before the handshake.
     alert: Vec<u8>,
 }
 
 impl<S: AsyncWrite + Unpin> HelloReader<S> {
-    /// Rejects a client that began with these bytes, with a response in the client's protocol.
+    /// Sends an error response in the client's protocol, which is detected from its `first` bytes.
     async fn refuse(&mut self, first: &[u8]) {
         let response = match PlaintextProtocol::detect(first) {
             None => &self.alert[..],
@@ -281,7 +281,7 @@ impl<S: AsyncWrite + Unpin> HelloReader<S> {
             // As in etcd, there is no response, because such a client would not understand an alert.
             Some(PlaintextProtocol::Http2 | PlaintextProtocol::Unknown) => return,
         };
-        // The client may be gone. The error stays the same.
+        // Ignore write errors: the client may have disconnected, and the handshake error is reported either way.
         let _ = self.stream.write_all(response).await;
         let _ = self.stream.shutdown().await;
     }
@@ -584,7 +584,7 @@ mod tests {
     async fn a_first_message_without_end_is_not_read_for_ever() {
         let (_directory, secured) = acceptor();
         let (mut client, stream) = tokio::io::duplex(1 << 16);
-        // Handshake records with a message that announces more bytes than they have.
+        // Handshake records whose message declares a greater length than the records contain.
         let mut record = vec![HANDSHAKE_RECORD, 3, 1, 0x10, 0];
         record.resize(5 + 0x1000, 0);
         let mut first = record.clone();

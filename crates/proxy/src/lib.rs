@@ -13,7 +13,7 @@ pub mod discovery;
 pub mod gateway;
 pub mod grpc;
 
-/// Why a proxy does not start: the exact text to print to stdout or stderr.
+/// The reason why a proxy failed to start, as the exact text to print to stdout or stderr.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartError {
     Stdout(String),

@@ -107,7 +107,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Succeeds if further issuers make `chain` complete and valid. Otherwise it returns the most specific reason.
+    /// Tries to extend `chain` with issuers until it reaches a trusted CA and is valid. On failure, returns the most
+    /// specific rejection.
     fn extend(&mut self, chain: &[&Certificate<'_>]) -> Result<(), Rejection> {
         let last = chain[chain.len() - 1];
         let trusted: Vec<_> = self.roots.with_subject(last.fields.issuer).collect();
@@ -158,7 +159,7 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Checks the rules that concern a chain as a whole. It ends with a trusted certificate.
+    /// Checks the rules that apply to a complete chain, whose last certificate is trusted.
     fn check_chain(&mut self, chain: &[&Certificate<'_>]) -> Result<(), Rejection> {
         if !policies::are_valid(&chain[..chain.len() - 1]) {
             return Err(Rejection::InvalidPolicies);
@@ -170,7 +171,7 @@ impl Search<'_> {
     }
 }
 
-/// The certificates whose subject is the issuer of `issued`. Key identifiers only decide the order.
+/// Returns the certificates whose subject matches the issuer of `issued`. Key identifiers affect only the order.
 fn candidates<'a, 'b>(
     all: &'a [Certificate<'b>],
     issued: &Certificate<'_>,

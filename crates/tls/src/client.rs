@@ -31,7 +31,7 @@ use crate::{
 pub struct Client {
     /// The locations of the system CAs, if they are trusted.
     system: Option<Vec<PathBuf>>,
-    /// The name that certificates of servers must have; None is the host in the URL.
+    /// The name against which server certificates are verified. None means the host in the URL.
     server_name: Option<ServerName<'static>>,
     allowed: AllowedNames,
     provider: Arc<CryptoProvider>,
@@ -50,7 +50,7 @@ struct LoadedConfig {
 }
 
 impl LoadedConfig {
-    /// Reads changed files. With `places`, these include the CAs of the system.
+    /// Reloads the files that have changed. If `places` is given, also reloads the system CAs from those paths.
     fn refresh(&mut self, places: Option<&[PathBuf]>) {
         let mut changed = self.credentials.refresh();
         if let (Some(places), Some(roots)) = (places, &mut self.system) {

@@ -79,7 +79,7 @@ impl Credentials {
         self.roots.as_ref().map(|(_, roots)| roots.value())
     }
 
-    /// Logs the faults of the files with which a server starts.
+    /// Logs warnings about problems with the certificate and CA files at startup.
     pub(crate) fn log_faults(&self) {
         if let Some((cert, _, pair)) = &self.pair
             && let Some(error) = validity_error(&pair.value().certified.cert[0])
@@ -215,7 +215,7 @@ impl RenewalPolicy {
         is_lost.then(|| "the file lacks a valid certificate of the intermediate CA".to_owned())
     }
 
-    /// The result of each check, in a fixed order.
+    /// Runs each check on a key pair, and returns an error message for each failure. The order is fixed.
     fn faults(&self, pair: &KeyPair, roots: Option<&Roots>) -> [Option<String>; 6] {
         let Expected { hosts, is_mutual } = &self.expected;
         let chain = &pair.certified.cert;

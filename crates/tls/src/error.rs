@@ -40,7 +40,7 @@ pub enum Error {
     /// All configured cipher suites are supported only by Go.
     #[error("TLS cipher suite {name:?} is not supported by etched; it has: {known}")]
     SuiteNotHere {
-        /// The suite asked for.
+        /// The requested suite.
         name: String,
         /// The supported suites.
         known: String,
@@ -61,7 +61,7 @@ pub enum Error {
         /// What is wrong with the content.
         reason: String,
     },
-    /// A changed file would not work now, while the one in use does.
+    /// A changed file was rejected because it would not work, while the version in use does.
     #[error("{}: {reason}", path.display())]
     Unfit {
         /// The file.

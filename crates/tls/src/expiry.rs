@@ -14,7 +14,7 @@ use crate::x509::certificate::Fields;
 use crate::x509::name;
 use crate::{Identity, go_errors};
 
-/// Seconds of a day.
+/// Number of seconds in a day.
 pub(crate) const DAY: i64 = 86_400;
 /// Warnings begin this many seconds before an expiry. Tools that renew certificates usually do so 30 days before it.
 const WARNING_PERIOD: i64 = 28 * DAY;
@@ -39,7 +39,7 @@ pub struct Expiry {
     life: i64,
 }
 
-/// The state of the certificates of one side.
+/// The certificate status of a TLS server or client.
 #[derive(Debug, Default)]
 pub struct Report {
     /// The first certificate to expire in the local chain.
@@ -104,7 +104,7 @@ pub(crate) fn earliest<'a>(all: impl Iterator<Item = &'a Expiry>) -> Vec<Expiry>
     chosen
 }
 
-/// A connection holds this while it is open.
+/// A guard that a connection holds while it is open. It marks the caller's certificate as still in use.
 #[derive(Debug, Clone, Default)]
 pub struct Presence(Arc<()>);
 
@@ -118,7 +118,7 @@ struct Caller {
     expiry: Expiry,
     address: Option<IpAddr>,
     presence: Presence,
-    /// Whether no other address has used this name since.
+    /// Whether this is the most recent address to present a certificate with this name.
     is_last: bool,
 }
 

@@ -8,9 +8,11 @@ use std::sync::mpsc::{self, Receiver, SendError, Sender, TryRecvError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// An update is late after this many waits. With one long wait, a pause of the whole process would make it late.
+/// An update counts as late after this many timed-out waits. With a single long wait, a pause of the whole process
+/// would be mistaken for a slow file system.
 const WAITS_MAX: usize = 10;
-/// All waits together are far shorter than the default election timeout. Tests allow for an overloaded machine.
+/// Length of one wait. The total is far shorter than the default election timeout. Tests use a longer wait to tolerate
+/// an overloaded machine.
 const WAIT: Duration = Duration::from_millis(if cfg!(test) { 200 } else { 25 });
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -31,7 +33,8 @@ impl<T: Clone + Send + 'static> FileThread<T> {
         Self { value, name, thread: None, late: None }
     }
 
-    /// Lets `work` change the value, and waits a quarter of a second at most. Does nothing while a late update runs.
+    /// Runs `work` on a copy of the value on the background thread, and waits up to a quarter of a second for the
+    /// result. Does nothing while a late update is still running.
     pub fn update(&mut self, work: impl FnOnce(&mut T) + Send + 'static) -> &mut T {
         match self.late.as_ref().map(Receiver::try_recv) {
             Some(Err(TryRecvError::Empty)) => return &mut self.value,
@@ -57,7 +60,7 @@ impl<T: Clone + Send + 'static> FileThread<T> {
         &mut self.value
     }
 
-    /// If the system cannot start a thread, the caller does the job.
+    /// Sends `job` to the background thread. If that thread cannot be spawned, runs the job on the calling thread.
     fn run(&mut self, job: Job) {
         if self.thread.is_none() {
             let (jobs, queue) = mpsc::channel::<Job>();
@@ -76,7 +79,7 @@ impl<T> Drop for FileThread<T> {
     fn drop(&mut self) {
         if let Some((jobs, thread)) = self.thread.take() {
             drop(jobs);
-            // A late update may never end.
+            // Do not join the thread during a late update, which may never finish.
             if self.late.is_none() {
                 let _ = thread.join();
             }

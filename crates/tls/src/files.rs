@@ -23,7 +23,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 #[derive(Clone)]
 pub(crate) struct KeyPair {
     pub(crate) certified: Arc<CertifiedKey>,
-    /// Blocks of the chain's file that were ignored because they are malformed.
+    /// Number of malformed PEM blocks that were skipped in the certificate file.
     pub(crate) broken_blocks: usize,
 }
 
@@ -33,7 +33,7 @@ impl PartialEq for KeyPair {
     }
 }
 
-/// The bytes of a file.
+/// Reads a file, unless it exceeds the size limit.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Error> {
     let failed = |source| Error::File { path: path.to_owned(), source };
     if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
@@ -116,7 +116,8 @@ pub(crate) fn load_key_pair(
     Ok(KeyPair { certified: Arc::new(CertifiedKey::new(chain, key)), broken_blocks })
 }
 
-/// Why the key of this certificate cannot be loaded. The reason comes from the certificate, which is public.
+/// Explains why the private key for this certificate cannot be loaded. The explanation is derived only from the
+/// certificate, which is public.
 fn why_unsupported(certificate: &[u8]) -> String {
     let key = Fields::parse(certificate).and_then(|fields| PublicKey::parse(fields.key_info));
     match key.map(|key| key.check_supported()) {

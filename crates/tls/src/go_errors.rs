@@ -51,7 +51,7 @@ impl PlaintextProtocol {
     }
 }
 
-/// Why a server refused a client that began with the bytes `first`.
+/// Describes why the server rejected a handshake. `first` contains the first bytes that the client sent.
 pub fn describe_rejection(error: &RustlsError, first: &[u8]) -> String {
     const NO_TLS: &str = "tls: first record does not look like a TLS handshake";
     match PlaintextProtocol::detect(first) {
@@ -77,7 +77,8 @@ pub fn describe_rejection(error: &RustlsError, first: &[u8]) -> String {
     }
 }
 
-/// Says what the client did not offer. rustls checks the extensions of a client before its versions.
+/// Describes what the client's offer lacks. Old versions are checked separately, because rustls checks a client's
+/// extensions before its versions.
 fn describe_incompatibility(problem: &PeerIncompatible, offer: &ClientOffer) -> String {
     use PeerIncompatible as P;
     const TLS_1_2: u16 = 0x0303;
@@ -110,7 +111,7 @@ fn hex(numbers: &[u16]) -> String {
     format!("[{}]", numbers.join(" "))
 }
 
-/// Marks an error of [`bad_certificate`]. No host has this name.
+/// A placeholder host name that identifies errors created by [`bad_certificate`]. No real host has this name.
 const CUSTOM_REASON_MARKER: &str = "reason.invalid";
 
 /// Rejects a certificate with a custom reason and the "bad certificate" alert that Go sends. rustls derives the alert
@@ -120,7 +121,7 @@ pub(crate) fn bad_certificate(reason: String) -> RustlsError {
     CertificateError::NotValidForNameContext { expected, presented: vec![reason] }.into()
 }
 
-/// The error of rustls that selects the alert for a chain that was rejected at `now`.
+/// Converts a chain rejection at time `now` to a rustls error. rustls derives the TLS alert from that error.
 pub(crate) fn to_rustls_error(reason: Rejection, now: UnixTime) -> RustlsError {
     let time_of = |seconds: i64| {
         UnixTime::since_unix_epoch(Duration::from_secs(seconds.try_into().unwrap_or(0)))
@@ -226,7 +227,8 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
     }
 }
 
-/// The names of a certificate, which come as `DnsName("a")` and `IpAddress(127.0.0.1)`.
+/// Formats a certificate's names as a comma-separated list. The input has the form `DnsName("a")` or
+/// `IpAddress(127.0.0.1)`.
 fn format_names(presented: &[String]) -> String {
     let mut text = String::new();
     for name in presented {
@@ -249,7 +251,7 @@ pub(crate) fn format_rfc3339(time: UnixTime) -> String {
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 
-/// The text for an alert of the other side.
+/// Returns Go's message for a TLS alert received from the remote side.
 fn describe_alert(alert: AlertDescription) -> String {
     use AlertDescription as A;
     let message = match alert {

@@ -24,7 +24,7 @@ const HANDSHAKE_RECORD: u8 = 22;
 const RECORD_BYTES_MAX: usize = 1 << 14;
 const CLIENT_HELLO: u8 = 1;
 const SERVER_NAME: [u8; 2] = [0, 0];
-/// The kind of an entry in the list of server names.
+/// The name type of a host name in the server_name extension.
 const HOST_NAME: u8 = 0;
 const ALPN: [u8; 2] = [0, 16];
 const SUPPORTED_VERSIONS: [u8; 2] = [0, 43];
@@ -104,13 +104,13 @@ fn server_name(message: &[u8]) -> Option<(usize, String)> {
         // TLS forbids a duplicate extension. If the first were hidden, rustls could not reject the message.
         return None;
     }
-    // Only a list of exactly one host name is hidden. rustls judges any other list.
+    // Hide only a list with exactly one host name. Any other list is left for rustls to validate.
     let ([HOST_NAME, entry @ ..], []) = split_length_prefixed(content, 2)? else { return None };
     let (name @ [_, ..], []) = split_length_prefixed(entry, 2)? else { return None };
     Some((at, String::from_utf8_lossy(name).into_owned()))
 }
 
-/// The cipher suites, and all extensions.
+/// Returns the encoded cipher suites and extensions of a ClientHello.
 fn suites_and_extensions(message: &[u8]) -> Option<(&[u8], &[u8])> {
     // Type and length, version, random bytes.
     let rest = message.get(4 + 2 + 32..)?;
@@ -158,7 +158,7 @@ impl ClientOffer {
         };
         let versions = match list(SUPPORTED_VERSIONS, 1) {
             Some(versions) => parse_u16_list(versions),
-            // The highest one, and all below it.
+            // Without this extension, the client offers its legacy version and all lower ones.
             None => {
                 let highest = parse_big_endian(message.get(4..6)?) as u16;
                 VERSIONS.into_iter().filter(|version| *version <= highest).collect()
@@ -189,11 +189,11 @@ fn parse_big_endian(bytes: &[u8]) -> usize {
 }
 
 thread_local! {
-    /// The message that is being hashed.
+    /// The ClientHello of the handshake that this thread is currently starting.
     static CURRENT_HELLO: RefCell<Option<Arc<Hello>>> = const { RefCell::new(None) };
 }
 
-/// A copy of the provider whose transcript hashes get a [`Hello`] as it was sent.
+/// Returns a copy of the provider whose transcript hashes receive the original [`Hello`] instead of the rewritten one.
 pub(crate) fn provider(base: &CryptoProvider) -> CryptoProvider {
     /// Built once, because rustls needs `'static` cipher suites.
     static SUITES: LazyLock<Vec<SupportedCipherSuite>> = LazyLock::new(|| {

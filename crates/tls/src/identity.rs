@@ -12,9 +12,9 @@ use crate::x509::certificate::Certificate;
 pub struct Identity {
     /// The subject's last common name; empty when there is none.
     pub common_name: String,
-    /// DNS names of the SAN.
+    /// The DNS names among the subject alternative names.
     pub dns_names: Vec<String>,
-    /// Addresses of the SAN.
+    /// The IP addresses among the subject alternative names.
     pub ip_addresses: Vec<IpAddr>,
 }
 
@@ -74,8 +74,8 @@ fn matches(pattern: &str, host: &str) -> bool {
     }
 }
 
-/// Letters, digits, inner hyphens and underscores in non-empty labels; a pattern may begin with `*`, a host may
-/// end with a dot.
+/// Whether `name` is a valid host name: non-empty labels of letters, digits, underscores and non-leading hyphens. A
+/// pattern may start with a `*` label, and a host may end with a dot.
 fn is_host_name(name: &str, pattern: bool) -> bool {
     let name = if pattern { name } else { name.strip_suffix('.').unwrap_or(name) };
     if name.is_empty() || name == "*" {

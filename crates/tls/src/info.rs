@@ -14,7 +14,7 @@ pub enum Version {
     Tls13,
 }
 
-/// Certificates and rules of one side; the default has none.
+/// The TLS files and settings of a server or client. The default value configures no TLS.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TlsInfo {
     /// The certificate chain that the server presents, as PEM.
@@ -73,7 +73,7 @@ impl TlsInfo {
         }
     }
 
-    /// Whether clients must show a certificate.
+    /// Whether clients must present a certificate.
     pub(crate) fn requires_client_cert(&self) -> bool {
         self.client_cert_auth || self.trusted_ca_file.is_some()
     }

@@ -13,7 +13,7 @@ use crate::roots::Roots;
 use crate::x509::rejection::{OnlyInGo, Rejection};
 use crate::{TlsInfo, files};
 
-/// A file with which etched would reject every client, or this member.
+/// A certificate file that would make etched reject every client, or make peers reject the local member.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {reason}. etcd accepts that; replace the certificate before the move", path.display())]
 pub struct Lockout {
@@ -37,7 +37,7 @@ pub fn unsupported_authorities(info: &TlsInfo) -> Option<Lockout> {
     Some(Lockout { path: path.to_owned(), reason: reason? })
 }
 
-/// Checks that members with the same CA file would accept the certificates of this one.
+/// Checks that etched peers with the same CA file would accept the local member's certificates.
 pub fn unsupported_member_chain(info: &TlsInfo) -> Option<Lockout> {
     let roots = Roots::load(info.trusted_ca_file.as_deref()?).ok()?;
     let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;

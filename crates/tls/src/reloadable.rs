@@ -214,7 +214,7 @@ impl<T> Reloadable<T> {
         self.paths.iter().map(|path| FileStamp::from_path(path)).collect()
     }
 
-    /// When to reread files that have just been read.
+    /// Decides when to reread the files that have just been loaded.
     fn next_reread(&self, now: Moment) -> Reread {
         let seen_for = now.monotonic.saturating_duration_since(self.since);
         let settled = seen_for > TIMESTAMP_GRANULARITY
@@ -258,7 +258,7 @@ mod tests {
         assert!(watched.refresh(|| text(&path)));
     }
 
-    /// This long after now, by both clocks.
+    /// Returns the moment `seconds` from now, on both clocks.
     fn later(seconds: u64) -> Moment {
         let now = Moment::now();
         let monotonic = Duration::from_secs(seconds);

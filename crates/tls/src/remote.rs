@@ -100,7 +100,8 @@ mod tests {
 
     const HERE: &str = "10.0.0.1";
 
-    /// 10.0.0.1 is `a.b.example`, and `a.b.example` and `alias.example` are 10.0.0.1.
+    /// A fake resolver. 10.0.0.1 resolves to `a.b.example`, and both `a.b.example` and `alias.example` resolve to
+    /// 10.0.0.1.
     struct Book;
 
     impl Resolver for Book {

@@ -87,7 +87,7 @@ impl Roots {
         self.roots.iter().map(|root| &root.der)
     }
 
-    /// Whether this very certificate is trusted.
+    /// Whether this exact certificate is in the trusted set.
     pub(crate) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
         self.roots.iter().any(|root| root.der.as_ref() == certificate.as_ref())
     }

@@ -18,7 +18,7 @@ use time::{Duration, OffsetDateTime};
 
 use crate::{Error, Expiry, TlsInfo, files};
 
-/// Days of a year of validity.
+/// Number of days per year of validity.
 const YEAR_DAYS: i64 = 365;
 /// Maximum validity in years. A later expiry would not fit a certificate's time format.
 const YEARS_MAX: u64 = 1000;

@@ -154,7 +154,8 @@ pub(crate) fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
     value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A list that cannot be read at the start does not keep the server from starting.
+/// Loads the CRL at startup. If it is unreadable, the server still starts, but rejects every client certificate until
+/// it can be read.
 fn load_initial_crl(path: &Path) -> Reloadable<Option<Arc<RevocationList>>> {
     Reloadable::new(&[path], || load_crl(path)).unwrap_or_else(|error| {
         tracing::error!(%error, "no CRL: every client certificate is refused until it is there");

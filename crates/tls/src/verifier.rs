@@ -86,7 +86,7 @@ impl From<NotAllowed> for RustlsError {
 }
 
 impl ClientVerifier {
-    /// Every certificate that the client sent is looked up, as in etcd.
+    /// Checks every certificate that the client sent against the CRL, as etcd does.
     fn check_revoked(&self, sent: &[&CertificateDer<'_>]) -> Result<(), NotAllowed> {
         let list = match &self.revocation {
             Revocation::Unchecked => return Ok(()),

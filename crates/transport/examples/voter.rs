@@ -90,7 +90,7 @@ struct Member {
     commit: u64,
     /// All entries, starting at index 1.
     log: Vec<Entry>,
-    /// Where the peer's next append begins, while this member leads.
+    /// Index of the next entry to send to the peer, while this member is the leader.
     next: u64,
 }
 

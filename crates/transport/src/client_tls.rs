@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// The client's side of TLS between members.
+/// TLS settings for outgoing connections to peers.
 #[derive(Clone)]
 pub struct ClientTls {
     /// Returns the settings for the next connection. It is called for each one, because certificate files may change.
@@ -20,7 +20,7 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// Does the handshake with `host`.
+    /// Performs the TLS handshake on `stream`, with `host` as the server name.
     pub(crate) async fn connect<S>(&self, host: &str, stream: S) -> io::Result<TlsConnection<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,

@@ -33,7 +33,7 @@ const IDLE_CONNECTIONS_MAX: usize = 16;
 /// Size of the socket read buffer underneath TLS. rustls itself reads only 4 KiB at a time.
 const TLS_READ_BYTES: usize = 64 << 10;
 
-/// A connection, whatever its transport.
+/// A byte stream over TCP or a Unix socket, with or without TLS.
 pub(crate) trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for S {}
 
@@ -45,9 +45,9 @@ pub(crate) type Connection = http1::Connection<TokioIo<IdleTimeout<BoxedStream>>
 pub struct Dialer {
     /// Timeout for connecting, including the TLS handshake. etcd uses the election timeout plus one second.
     pub(crate) timeout: Duration,
-    /// TLS for members with https URLs; without it, they cannot be reached.
+    /// TLS settings for peers with https URLs. If this is None, such peers are unreachable.
     pub(crate) tls: Option<ClientTls>,
-    /// The local address of TCP connections. Without one, the system chooses it.
+    /// The source address of TCP connections. If this is None, the system chooses one.
     pub(crate) local: Option<IpAddr>,
     /// Shared by all clones of the dialer.
     pub(crate) resolver: Arc<Resolver>,
@@ -55,7 +55,8 @@ pub struct Dialer {
     pub(crate) routes: Arc<Routes>,
 }
 
-/// The pool of idle connections, by URL or by member. Each has its own task, which closes it after an idle timeout.
+/// The pool of idle connections, keyed by URL or by member. Each connection is driven by a task that closes it after an
+/// idle timeout.
 #[derive(Default)]
 pub(crate) struct IdleConnections(Mutex<HashMap<String, Vec<IdleConnection>>>);
 
@@ -63,7 +64,7 @@ pub(crate) struct IdleConnections(Mutex<HashMap<String, Vec<IdleConnection>>>);
 type IdleConnection = (SendRequest<RequestBody>, Instant);
 
 impl IdleConnections {
-    /// Takes the open connection that was used last, if it has been idle for less than `idle_max`.
+    /// Takes the most recently used connection that is still open and has been idle for less than `idle_max`.
     pub(crate) fn take(&self, url: &str, idle_max: Duration) -> Option<SendRequest<RequestBody>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = all.get_mut(url)?;
@@ -101,7 +102,7 @@ impl Dialer {
         }
     }
 
-    /// Makes TCP connections from this address.
+    /// Sets the source address of TCP connections.
     #[must_use]
     pub fn with_local_address(self, local: Option<IpAddr>) -> Self {
         Self { local, ..self }
@@ -171,7 +172,7 @@ impl Dialer {
     }
 }
 
-/// Sends a request and waits for the head of its response.
+/// Sends a request and waits for the response headers.
 pub(crate) async fn send(
     sender: &mut SendRequest<RequestBody>,
     request: Request<RequestBody>,
@@ -193,7 +194,7 @@ pub(crate) async fn drive<T>(connection: Connection, work: impl Future<Output = 
     tokio::select! {
         biased;
         done = work.as_mut() => return done,
-        // `work` gets the connection's error as well.
+        // The result can be ignored, because `work` sees the connection's error too.
         _ = connection.as_mut() => {}
     }
     work.await

@@ -15,10 +15,10 @@ use crate::{Dialer, Error};
 pub struct Download(Incoming);
 
 impl Download {
-    /// The next piece; None at the end.
+    /// Returns the next chunk, or None at the end of the body.
     ///
     /// # Errors
-    /// The connection broke, or was silent for too long.
+    /// The connection failed, or was idle for too long.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
         while let Some(frame) = self.0.frame().await {
             if let Ok(bytes) = frame?.into_data() {

@@ -24,7 +24,7 @@ pub enum Error {
     /// A stream that cannot be decoded.
     #[error("{0}")]
     Decode(#[from] DecodeError),
-    /// The peer's version and this one's have no common cluster version.
+    /// The peer and the local member support no common cluster version.
     #[error("incompatible version")]
     IncompatibleVersion,
     /// The peer belongs to another cluster.
@@ -33,18 +33,19 @@ pub enum Error {
     /// A request for the member with this id reached a different member, or a copy of it with a different history.
     #[error("another server than the member {0:x} has its address")]
     OtherMember(u64),
-    /// The response does not identify its sender, and the member with this id has no raft stream open at that address.
+    /// The responder could not be verified as the member with this id. The response carries no member id, and that
+    /// member has no raft stream open at the address.
     #[error("the server at this address is not known to be the member {0:x}")]
     Unidentified(u64),
     /// The peer reports that the local member was removed.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
-    /// The peer does not know this member (yet).
+    /// The peer does not know the local member, possibly because it has not yet applied its addition.
     #[error("peer {peer:x} failed to find local node {local:x}")]
     Unknown {
         /// The id of the peer.
         peer: u64,
-        /// This member.
+        /// The id of the local member.
         local: u64,
     },
     /// Status 412 with an unknown reason.

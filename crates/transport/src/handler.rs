@@ -108,7 +108,8 @@ impl Transport {
         path.strip_prefix(PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// If this request opens a stream, the metrics will count the TCP segments of its `socket`.
+    /// Attaches `socket` to a request that opens a raft stream, so that its TCP segments are counted in the metrics.
+    /// Other requests are left unchanged.
     pub fn attach_socket<B>(request: &mut Request<B>, socket: BorrowedFd<'_>) {
         // HTTP/1.1 only: with HTTP/2, one connection could use up any number of file descriptors.
         if request.version() == Version::HTTP_11
@@ -287,7 +288,7 @@ impl Transport {
         }
     }
 
-    /// The peer and the stream that a request asks for, or the response to a request that is refused.
+    /// Returns the peer and stream type that a request asks for, or the status and message with which to reject it.
     fn find_stream(
         &self,
         request: &Request<Incoming>,
@@ -361,7 +362,7 @@ impl Transport {
     }
 }
 
-/// Notes whether a request of `peer` says that it accepts snapshots as rows.
+/// Records whether the request headers from `peer` announce support for row-format snapshots.
 fn record_snapshot_format(peer: &Peer, headers: &HeaderMap) {
     let takes_rows = wire::header_str(headers, &wire::ACCEPTS) == wire::ROWS;
     peer.link.accepts_rows.store(takes_rows, Ordering::Relaxed);

@@ -1,34 +1,36 @@
-//! Checks that a response comes from the member that was meant. An address can pass to another member or another cluster.
+//! Verifies that a response comes from the intended member. An address can be reassigned to another member or cluster.
 //!
 //! ```text
-//! request: x-etched-to, and on a new connection the history ──> another member refuses it, and does nothing
-//! response ─┬─ has x-etched-member ──> believed if that is the recipient
-//!           └─ names no member ──────> believed if the connection was made where the recipient's raft stream is open
+//! request: x-etched-to, plus the history on a new connection ──> any other member rejects it without acting on it
+//! response ─┬─ has x-etched-member ──> trusted if it names the recipient
+//!           └─ names no member ──────> trusted if the recipient's raft stream is open at the same address
 //! ```
-//! etcd and etched 0.1 name no member. But they open a stream only if its request names their cluster and their id.
+//! etcd and etched 0.1 do not identify themselves in responses. An open raft stream identifies them instead, because
+//! they accept a stream request only if it names their cluster id and member id.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
 use crate::Error;
 use crate::wire::{CLUSTER_ID, HISTORY, header_str, parse_id};
 
-/// The ids of the cluster and the member that a request is for.
+/// Request header with the cluster id and member id of the intended recipient.
 pub(crate) const RECIPIENT: HeaderName = HeaderName::from_static("x-etched-to");
-/// The same ids in the response.
+/// Response header with the cluster id and member id of the responder.
 pub const RESPONDER: HeaderName = HeaderName::from_static("x-etched-member");
 
-/// The member that a request is for. The [`Dialer`](crate::Dialer) looks for it among the extensions of the request.
+/// The intended recipient of a request. The [`Dialer`](crate::Dialer) reads it from the request's extensions.
 #[derive(Debug, Clone)]
 pub struct Recipient {
-    /// The id of its cluster.
+    /// The recipient's cluster id.
     pub cluster_id: u64,
-    /// Its own id.
+    /// The recipient's member id.
     pub member_id: u64,
     /// The sender's [history](crate::Raft::history), which distinguishes the member from a restored copy with the same
     /// ids.
     pub history: Option<String>,
-    /// False while the sender is joining, starting or being repaired. It has no streams then, so it trusts a response
-    /// without a member id, unless the response names another cluster.
+    /// Whether the responder's identity must be proven. This is false while the sender is joining, starting or being
+    /// repaired, because it has no raft streams then. A response without a member id is then trusted, unless it names
+    /// another cluster.
     pub needs_proof: bool,
 }
 

@@ -41,7 +41,7 @@ impl<S> IdleTimeout<S> {
         &self.io
     }
 
-    /// Called when the connection is not ready.
+    /// Polls the idle timer, and fails once it expires. Called when a read or write would block.
     fn poll_timeout<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         loop {
             let due = self.last_activity + self.timeout;

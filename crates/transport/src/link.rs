@@ -21,14 +21,14 @@ pub(crate) struct Link {
     pub(crate) snapshot_in_flight: AtomicBool,
     /// Whether the peer accepts snapshots as rows, according to its last message or stream request.
     pub(crate) accepts_rows: AtomicBool,
-    /// Open streams, in both directions.
+    /// Number of open streams, counting both directions.
     streams: AtomicUsize,
 }
 
 /// Number of streams on a healthy link: two types in each direction.
 const STREAMS: usize = 4;
 
-/// Counts a stream while it is open.
+/// Counts a stream as open until this guard is dropped.
 pub(crate) struct StreamGuard(Arc<Link>);
 
 impl StreamGuard {

@@ -19,11 +19,11 @@ use etched_proto::raftpb::Message;
 pub struct Config {
     /// The id of this member.
     pub id: u64,
-    /// The id of its cluster.
+    /// The id of the local member's cluster.
     pub cluster_id: u64,
     /// The local member's peer URLs. Members that do not know it yet send their replies there.
     pub urls: Vec<String>,
-    /// Its version, `major.minor.patch`.
+    /// The local member's version, as `major.minor.patch`.
     pub version: &'static str,
     /// Connects to peers.
     pub dialer: Dialer,
@@ -36,7 +36,7 @@ pub struct Config {
     pub runtime: Handle,
 }
 
-/// The checked [`Config`], raft, and the metrics of all peers.
+/// The local member's validated [`Config`], its raft handle, and the metrics of all peers.
 pub(crate) struct LocalMember {
     pub(crate) config: Config,
     pub(crate) version: Version,
@@ -45,12 +45,12 @@ pub(crate) struct LocalMember {
     pub(crate) metrics: Metrics,
 }
 
-/// Values of headers that never change.
+/// Precomputed values of the headers that never change.
 pub(crate) struct Headers {
     pub(crate) id: HeaderValue,
     pub(crate) cluster_id: HeaderValue,
     pub(crate) version: HeaderValue,
-    /// None: no URLs are known, as in tests.
+    /// The local member's peer URLs. None if it has none, as in tests.
     pub(crate) urls: Option<HeaderValue>,
 }
 
@@ -82,7 +82,7 @@ impl LocalMember {
         self.raft.process(message)
     }
 
-    /// The checks that etcd makes before raft gets a message.
+    /// Rejects a message from a removed member or for another member, as etcd does before passing it to raft.
     pub(crate) fn check(&self, message: &Message) -> Result<(), MessageRefused> {
         let from = message.from.unwrap_or_default();
         let to = message.to.unwrap_or_default();

@@ -1,6 +1,6 @@
-//! Counters for each peer. The server publishes them under etcd's names (`etcd_network_...`).
+//! Per-peer network metrics. The server exports them under etcd's names (`etcd_network_...`).
 //!
-//! etcd shows a series only after its first sample. So a counter of zero and a gauge of `None` are not shown.
+//! etcd exports a series only after its first sample, so counters at zero and unset gauges are omitted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The maximum number of peer ids with their own metrics, including ids that senders only claim. Further ids share one
+/// Maximum number of peer ids with separate metrics, including unverified ids that senders claim. Further ids share one
 /// set of metrics, which is not exported.
 const IDS_MAX: usize = 256;
 /// Maximum number of addresses whose bad requests are counted. Further addresses are ignored.
@@ -36,7 +36,7 @@ pub struct Metrics {
     peers: Mutex<BTreeMap<u64, Arc<PeerMetrics>>>,
     overflow: Arc<PeerMetrics>,
     bad_requests: Mutex<BTreeMap<String, u64>>,
-    /// Snapshots that were refused before their sender was known: `snapshot_receive_failures` of
+    /// Number of snapshots rejected before their sender was known. Exported as `snapshot_receive_failures` for
     /// `UNKNOWN_SNAPSHOT_SENDER`.
     pub unknown_snapshots: Counter,
 }
@@ -56,7 +56,7 @@ impl Metrics {
         self.peers.lock().iter().map(|(id, peer)| (*id, Arc::clone(peer))).collect()
     }
 
-    /// Bad requests by the address they came from: `peer_received_failures_total`.
+    /// Returns the number of bad requests per source address, for `peer_received_failures_total`.
     pub fn bad_requests(&self) -> Vec<(String, u64)> {
         let counted = self.bad_requests.lock();
         counted.iter().map(|(address, count)| (address.clone(), *count)).collect()
@@ -79,7 +79,7 @@ pub struct PeerMetrics {
     pub sent_bytes: Counter,
     /// `peer_sent_failures_total`.
     pub sent_failures: Counter,
-    /// TCP segments with data that the streams have sent.
+    /// Number of TCP data segments sent on the streams to this peer.
     pub sent_segments: Counter,
     /// The number of those segments that were lost.
     pub lost_segments: Counter,
@@ -204,7 +204,7 @@ pub struct HistogramSnapshot<const N: usize> {
     pub cumulative: [u64; N],
     /// The total number of observations.
     pub count: u64,
-    /// Their sum in seconds.
+    /// The sum of all observations, in seconds.
     pub sum: f64,
 }
 

@@ -106,7 +106,7 @@ impl Peer {
 pub(crate) struct Remote {
     link: Arc<Link>,
     pipeline: mpsc::Sender<Message>,
-    /// The task is aborted when this is dropped.
+    /// Holds the pipeline task, which is aborted on drop.
     _task: JoinSet<()>,
 }
 

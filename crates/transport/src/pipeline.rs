@@ -30,7 +30,7 @@ pub const PIPELINE_QUEUE_MAX: usize = 64;
 /// towards that time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The name in etcd's log.
+/// The name that etcd's log messages use for this kind of connection.
 const NAME: &str = "pipeline";
 
 /// Sends messages until the other end of the queue is dropped.

@@ -28,16 +28,16 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// How often results are reported for a healthy and for an unhealthy peer, as in etcd.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const UNHEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Clocks may differ by this much without a warning.
+/// Maximum clock drift that does not cause a warning.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
 /// Maximum size of a response.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// A new sample has the weight `1 / SMOOTHING` in the smoothed round-trip time.
 const SMOOTHING: u32 = 8;
 
-/// The header that makes a probe large. etched returns it in the response.
+/// The header that pads a large probe. etched echoes it in the response.
 pub(crate) const PADDING: HeaderName = HeaderName::from_static("x-etched-padding");
-/// Larger than a jumbo frame, but smaller than TCP's initial congestion window.
+/// Size of the padding. It exceeds a jumbo frame, but fits into TCP's initial congestion window.
 const PADDING_BYTES: usize = 10_000;
 
 /// The results of the last probes of a peer.
@@ -160,7 +160,7 @@ fn parse(body: &Bytes) -> Option<OffsetDateTime> {
     OffsetDateTime::parse(response.get("Now")?.as_str()?, &Rfc3339).ok()
 }
 
-/// Logs what is wrong and records the round trip, if it is time for a report.
+/// If a report is due, logs a warning for an unhealthy peer or clock drift, and records the round-trip time.
 fn report(link: &Link, results: &ProbeResults, at: &mut Instant) {
     let now = Instant::now();
     if now < *at {

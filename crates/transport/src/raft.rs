@@ -38,10 +38,12 @@ pub trait Raft: Send + Sync + 'static {
     /// A message to `id` was lost.
     fn report_unreachable(&self, id: u64);
 
-    /// All streams with `id` are closed, and each of its URLs refuses connections. Repeated ten times a second.
+    /// Reports that member `id` is down: it has no open streams, and all its URLs refuse connections. Called ten times
+    /// a second while this lasts.
     fn report_down(&self, id: u64);
 
-    /// `id` has opened a stream for messages. Those in its previous stream may be lost.
+    /// Reports that member `id` has opened a new message stream. Messages queued on its previous stream may have been
+    /// lost.
     fn report_connected(&self, id: u64);
 
     /// Reports whether the peer `id` has accepted its snapshot.
@@ -71,7 +73,7 @@ pub enum MessageRefused {
     /// The sender has been removed from the cluster.
     #[error("cannot process message from removed member")]
     Removed,
-    /// It is for another member.
+    /// The message is addressed to another member.
     #[error("cannot process message to mismatch member")]
     Mismatch,
     /// The receive queue is full.

@@ -1,23 +1,25 @@
-//! Decides how soon a stream is dialed again.
+//! The backoff schedule for reconnecting a raft stream.
 //!
-//! The first attempts after the end of a stream are quick, so that a dead leader is noticed within milliseconds. They
-//! are also few, because a proxy in front of the dead peer has to handle each one.
+//! The first attempts after a stream ends are quick, so that a dead leader is detected within milliseconds. They are
+//! limited in number, because a proxy in front of the dead peer has to handle each one.
 
 use std::time::Duration;
 
-/// The usual time from one attempt to the next, as in etcd.
+/// The steady-state interval between connection attempts, as in etcd.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A peer counts as down once it has refused connections for this long. A proxy that is shutting down has closed all
 /// its connections by then.
 pub(crate) const DOWN_AFTER: Duration = Duration::from_millis(10);
-/// The first pause after the end of a stream. It grows by this factor until it reaches [`RETRY_INTERVAL`].
+/// The initial backoff after a stream ends. It is multiplied by `BACKOFF_FACTOR` after each attempt, up to
+/// [`RETRY_INTERVAL`].
 const FIRST_BACKOFF: Duration = Duration::from_millis(4);
 const BACKOFF_FACTOR: u32 = 3;
-/// The pause while refusals suggest that the peer is down. After this many such pauses, only the backoff applies.
+/// The interval between attempts while confirming that a peer that refuses connections is down. After
+/// `CONFIRMATIONS_MAX` such attempts, the normal backoff applies.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(5);
 const CONFIRMATIONS_MAX: u32 = 10;
 
-/// The schedule of the next attempts.
+/// The backoff state for reconnecting one stream.
 #[derive(Debug)]
 pub(crate) struct Redial {
     backoff: Duration,

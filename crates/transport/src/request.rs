@@ -30,12 +30,12 @@ pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 /// link of one megabit per second.
 const RESPONSE_BYTES_PER_SECOND: u32 = 100_000;
 
-/// Where a request goes.
+/// The destination of a request.
 pub(crate) struct Target {
     pub(crate) url: PeerUrl,
     /// `None` if the request is meant to discover which member is at the URL.
     pub(crate) recipient: Option<Recipient>,
-    /// Only requests with the same pool share connections.
+    /// The name of the connection pool. Only requests that use the same name share connections.
     pub(crate) pool: &'static str,
 }
 
@@ -48,7 +48,7 @@ impl Target {
         })
     }
 
-    /// The key of the idle connections that have this proof.
+    /// Returns the pool key for connections to this target that were verified by `proof`.
     fn key(&self, proof: Option<Proof>) -> String {
         match self.recipient.as_ref().zip(proof) {
             Some((recipient, proof)) => {
@@ -59,7 +59,7 @@ impl Target {
     }
 }
 
-/// A connection to a target. It ends when this and the body of its last response are dropped.
+/// A connection to a target. It closes once both this value and the last response body are dropped.
 pub(crate) struct Channel<'t> {
     target: &'t Target,
     sender: SendRequest<RequestBody>,
@@ -69,7 +69,7 @@ pub(crate) struct Channel<'t> {
 }
 
 impl Channel<'_> {
-    /// Sends a request, and waits for the head of its response.
+    /// Sends a request, waits for the response headers, and verifies the responder if the target names a recipient.
     pub(crate) async fn send(
         &mut self,
         request: Request<Bytes>,
@@ -120,7 +120,7 @@ impl Dialer {
         let deadline = Instant::now() + timeout;
         let asking = async {
             if let Some(mut channel) = self.reuse(&target) {
-                // Waits no longer than connecting may take, because the host of this connection may be gone.
+                // Wait no longer than the dial timeout, because the host behind a pooled connection may be gone.
                 match tokio::time::timeout(self.timeout, channel.send(request.clone())).await {
                     Ok(Ok(begun)) => return Ok((begun, channel)),
                     Ok(Err(_)) => {}
@@ -183,7 +183,8 @@ impl Dialer {
         take(Some(route.map_or(Proof::Named, |route| Proof::Stream(route.number))))
     }
 
-    /// Keeps a connection whose response has been read.
+    /// Returns a connection to the pool after its response has been read. A connection to an unverified recipient is
+    /// dropped instead.
     pub(crate) fn return_to_pool(&self, Channel { target, sender, proof, .. }: Channel<'_>) {
         if proof.is_some() || target.recipient.is_none() {
             self.pool.put(&target.key(proof), sender);

@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// A dial waits until a look-up has taken this long, and then uses the addresses that an earlier look-up has found. Later
-/// dials do not wait for the same look-up again.
+/// If a lookup takes longer than this, a dial falls back to the cached addresses. The time counts from the start of the
+/// lookup, so later dials do not wait for it again.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of cached names. When the cache is full, a new name evicts all names without a lookup in flight. If
 /// there are none, it is rejected.
@@ -26,10 +26,10 @@ const NAMES_MAX: usize = 256;
 
 /// The addresses of a name, or the reason why it has none.
 type LookupResult = Result<Vec<SocketAddr>, Arc<io::Error>>;
-/// A function that looks up a name: the system's, or a test's.
+/// The function that resolves a name. Tests replace the system resolver with a fake.
 type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
-/// Looks up names and remembers their addresses.
+/// Resolves host names and caches their addresses.
 pub(crate) struct Resolver {
     cache: Mutex<HashMap<String, CacheEntry>>,
     look_up: Box<LookupFn>,
@@ -37,12 +37,12 @@ pub(crate) struct Resolver {
 
 #[derive(Default)]
 struct CacheEntry {
-    /// The addresses that the last successful look-up found.
+    /// The addresses from the last successful lookup.
     addresses: Vec<SocketAddr>,
     in_flight: Option<PendingLookup>,
 }
 
-/// A look-up that has not ended yet.
+/// A lookup in flight.
 #[derive(Clone)]
 struct PendingLookup {
     began: Instant,
@@ -115,7 +115,8 @@ impl Resolver {
         Ok(address.to_socket_addrs()?.collect())
     }
 
-    /// Whether `host` has this address now. Unlike [`Self::resolve`], this never answers from an earlier look-up.
+    /// Whether `host` currently resolves to `address`. Unlike [`Self::resolve`], this never uses cached addresses.
+    /// Always true if `host` is an IP address.
     pub(crate) async fn resolves_to(self: &Arc<Self>, host: &str, address: IpAddr) -> bool {
         if host.parse::<IpAddr>().is_ok() {
             return true;
@@ -128,7 +129,7 @@ impl Resolver {
         matches!(response, Some(Ok(found)) if found.iter().any(|found| found.ip() == address))
     }
 
-    /// Starts the look-up of a name, or joins the one in flight. Also returns the addresses that are known.
+    /// Starts a lookup for `host`, or joins the one in flight. Also returns the cached addresses.
     fn start_lookup(self: &Arc<Self>, host: &str) -> io::Result<(Vec<SocketAddr>, PendingLookup)> {
         let mut known = self.cache.lock();
         if known.len() >= NAMES_MAX && !known.contains_key(host) {
@@ -159,7 +160,7 @@ impl Resolver {
         Ok((name.addresses.clone(), looking))
     }
 
-    /// Remembers the addresses for later look-ups that fail.
+    /// Marks the lookup as finished, and caches its addresses as a fallback for later lookups.
     fn finish_lookup(&self, host: &str, found: &io::Result<Vec<SocketAddr>>) {
         if let Some(name) = self.cache.lock().get_mut(host) {
             name.in_flight = None;

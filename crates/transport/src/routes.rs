@@ -1,4 +1,5 @@
-//! The addresses at which the raft streams of peers are open. Other requests for these peers go there too.
+//! Tracks the address at which each peer's raft stream is open. Other requests to that peer are sent to the same
+//! address.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::url::PeerUrl;
 
-/// Where a member's stream is open.
+/// The URL and address of a member's open raft stream.
 pub(crate) struct Route {
     /// Uniquely identifies the stream.
     pub(crate) number: u64,

@@ -30,10 +30,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The read rate assumed for a slow disk. The receiver also converts the database to a store before it responds.
 const READ_BYTES_PER_SECOND: u64 = 4 << 20;
 
-/// The name in etcd's log.
+/// The name that etcd's log messages use for snapshot transfers.
 const NAME: &str = "sendMsgSnap";
 
-/// Paths for a snapshot as a database and as rows. etcd knows only the first.
+/// The URL paths for snapshots sent as a database file and as rows. etcd supports only the first.
 pub(crate) const PATH: &str = "/raft/snapshot";
 pub(crate) const ROWS_PATH: &str = "/raft/snapshot/rows";
 
@@ -43,7 +43,7 @@ pub struct SnapshotSource {
     /// The size of the database, or `None` for rows. Rows carry an end marker, and are sent only to a member that
     /// [accepts rows](crate::Transport::accepts_rows).
     pub size: Option<u64>,
-    /// The bytes. The channel is closed when the receiver needs no more of them.
+    /// The snapshot data. The channel is closed when the receiver needs no more data.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }
 
@@ -157,7 +157,7 @@ pub(crate) fn snapshot_index(message: &Message) -> Option<u64> {
 /// A snapshot that is being received. Only one chunk of it is in memory at a time.
 #[derive(Debug)]
 pub struct SnapshotBody {
-    /// Bytes that arrived together with the message.
+    /// Snapshot bytes that were read together with the raft message.
     first: Bytes,
     body: Incoming,
     idle: Duration,
@@ -200,7 +200,7 @@ pub(crate) async fn next_chunk(body: &mut Incoming, idle: Duration) -> io::Resul
 /// Size of the message's length prefix.
 const LENGTH_BYTES: usize = 8;
 
-/// The message before a database could not be read.
+/// The raft message at the start of a snapshot request could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReceiveError {
     #[error("{}", if *any { "unexpected EOF" } else { "EOF" })]

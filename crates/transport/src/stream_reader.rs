@@ -51,8 +51,8 @@ async fn read_messages(link: &Arc<Link>) {
     }
 }
 
-/// Reads the stream of appends. Without it the peer sends appends on the general stream, so it is dialed again only
-/// while another stream shows that the peer is alive.
+/// Reads the `MsgApp` stream. It reconnects only while another open stream shows that the peer is alive. Until then,
+/// the peer can send appends on the general stream.
 async fn read_appends(link: &Arc<Link>) {
     loop {
         let began = Instant::now();
@@ -72,7 +72,7 @@ async fn attempt(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> Result<()
     result.inspect_err(|error| link.report_failure(url, kind.name(), "dial", error))
 }
 
-/// The label of an error in the metrics.
+/// Returns the metrics label for a connection error.
 fn cause(error: &Error) -> &'static str {
     let source = match error {
         Error::Timeout(_) => return "timeout",
@@ -96,7 +96,8 @@ fn cause(error: &Error) -> &'static str {
 #[derive(Default)]
 struct Refusals {
     since: Option<Instant>,
-    /// The other reader of the peer picks URLs too, so this one may see them in any order.
+    /// The URLs that have refused a connection. They can come in any order, because the peer's other stream reader also
+    /// advances the URL picker.
     urls: Vec<PeerUrl>,
 }
 

@@ -35,7 +35,7 @@ pub const APPENDS_BYTES_MAX: usize = 96 << 20;
 /// Byte budget of the general stream's queue, which carries the writes that a follower forwards. Such a message is not
 /// resent if it is lost, and the client waits until its request times out.
 pub const MESSAGES_BYTES_MAX: usize = 512 << 20;
-/// A chunk is sent when it has this many bytes.
+/// Queued messages are batched into one HTTP chunk until it reaches this size.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The queue of one stream to a peer.
@@ -47,7 +47,7 @@ pub(crate) struct StreamWriter {
 #[derive(Default)]
 struct Slot {
     queue: Option<Queue>,
-    /// The peer was removed. If it asks for a stream at the same moment, it gets none.
+    /// Set once the peer is removed, so that a concurrent stream request gets no stream.
     closed: bool,
 }
 
@@ -79,7 +79,7 @@ impl StreamWriter {
 
     /// Moves the message from `slot` to the queue, if a stream is open. Never blocks.
     pub(crate) fn try_enqueue(&self, slot: &mut Option<Message>) -> QueueResult {
-        // Measured without the lock, because the stream's connection waits for the lock too.
+        // Compute the size before taking the lock, because the stream's connection contends for it too.
         let Some(bytes) = slot.as_ref().map(|message| message.encoded_len()) else {
             return QueueResult::Queued;
         };
@@ -90,7 +90,7 @@ impl StreamWriter {
         if waiting > 0 && waiting.saturating_add(bytes) > self.bytes_max() {
             return QueueResult::Full;
         }
-        // Added first: the stream may take the message out, and subtract its size, at once.
+        // Add the size before queueing, because the stream may dequeue the message and subtract its size immediately.
         queue.bytes.fetch_add(bytes, Ordering::Relaxed);
         match queue.sender.try_send(SizedMessage { message, bytes }) {
             Ok(()) => QueueResult::Queued,
@@ -161,7 +161,7 @@ impl Slot {
     }
 }
 
-/// The messages that a peer reads. It ends when the peer asks for another stream or is removed.
+/// The outgoing message stream that a peer reads. It ends when the peer opens a replacement or is removed.
 pub(crate) struct Stream {
     kind: StreamType,
     link: Arc<Link>,

@@ -22,16 +22,17 @@ const ADDRESSES_MAX: usize = 32;
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct SocketOptions {
-    /// Without one, the system chooses the local address.
+    /// The source address. If this is None, the system chooses one.
     pub(crate) local: Option<IpAddr>,
     /// Whether the connection is between members. Such connections retransmit lost packets sooner.
     pub(crate) is_peer: bool,
 }
 
-/// Connects to `host:port`. The caller limits the time. All attempts begin within a second after the look-up.
+/// Connects to `host:port`. The caller must apply a timeout. All connection attempts start within one second of the DNS
+/// lookup.
 ///
 /// # Errors
-/// The name is unknown, or all its addresses refuse the connection.
+/// The name does not resolve, or all its addresses refuse the connection.
 pub async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
     // tokio's lookup panics if it cannot spawn a thread.
     static RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(Arc::default);
@@ -39,7 +40,8 @@ pub async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
     connect(SocketOptions::default(), addresses, Duration::from_secs(2)).await
 }
 
-/// The attempts for all addresses begin in the first half of `timeout`.
+/// Connects to the first of `addresses` that responds. Attempts are staggered so that all start within the first half
+/// of `timeout`.
 pub(crate) async fn connect(
     options: SocketOptions,
     mut addresses: Vec<SocketAddr>,
@@ -70,7 +72,8 @@ pub(crate) async fn connect(
     }
 }
 
-/// TCP repeats a lost SYN only after a second, so up to two more attempts begin before that.
+/// Connects to one address. TCP retransmits a lost SYN only after one second, so peer connections start up to two more
+/// attempts before then.
 async fn repeated_attempt(options: SocketOptions, address: SocketAddr) -> io::Result<TcpStream> {
     let after = |delay| async move {
         tokio::time::sleep(delay).await;
@@ -95,7 +98,7 @@ async fn attempt(options: SocketOptions, address: SocketAddr) -> io::Result<TcpS
     socket.connect(address).await
 }
 
-/// The first address of each family, then the second one of each, and so on.
+/// Reorders the addresses so that IPv4 and IPv6 alternate, keeping the order within each family.
 fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let mut counts = [0, 0];
     let rank = |address: SocketAddr| {

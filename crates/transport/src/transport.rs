@@ -1,4 +1,4 @@
-//! All peers of a member, and the choice of the connection for each message.
+//! Manages the set of peers, and routes each outgoing message to a connection.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -31,19 +31,19 @@ pub struct Transport {
 #[derive(Default)]
 struct Members {
     peers: HashMap<u64, Arc<Peer>>,
-    /// Oldest first.
+    /// Members that have sent a request but are not peers yet, oldest first.
     remotes: VecDeque<(u64, Remote)>,
     stopped: bool,
 }
 
 impl Transport {
-    /// A transport without peers.
+    /// Creates a transport without peers.
     ///
     /// # Errors
-    /// [`Error::Url`]: one of the member's own peer URLs is invalid.
+    /// [`Error::Url`]: one of the local member's peer URLs is invalid.
     ///
     /// # Panics
-    /// When `config.version` is no version.
+    /// Panics if `config.version` is not a valid version.
     pub fn new(config: Config, raft: Arc<dyn Raft>) -> Result<Self, Error> {
         let local = Arc::new(LocalMember::new(config, raft)?);
         Ok(Self { local, members: RwLock::default(), posted_bytes: AtomicU64::new(0) })
@@ -171,7 +171,7 @@ impl Transport {
         );
     }
 
-    /// Changes the URLs of a peer, from its next connection on. Does nothing for an unknown peer.
+    /// Replaces a peer's URLs. The change applies to new connections only. Does nothing for an unknown peer.
     pub fn update_peer(&self, id: u64, urls: &[impl AsRef<str>]) {
         let Some(peer) = self.peer(id) else { return };
         peer.link.picker.update(PeerUrl::parse_stored(id, urls));

@@ -31,7 +31,7 @@ pub(crate) struct PeerUrl {
     text: String,
     pub(crate) secure: bool,
     pub(crate) address: Address,
-    /// `host:port` as the URL has it, for the Host header.
+    /// The URL's `host:port` as written, for the Host header.
     pub(crate) authority: HeaderValue,
 }
 
@@ -123,8 +123,9 @@ impl PeerUrl {
         parsed
     }
 
-    /// Whether a request may store this URL. Members that run etcd crash on a stored URL that Go's parser rejects, and
-    /// that parser has become stricter over time. User information and queries are refused too: they have no effect.
+    /// Whether a client request may store this URL in the membership. etcd members crash on a stored URL that Go's
+    /// parser rejects, and that parser has become stricter over time. User information and queries are also rejected,
+    /// because they have no effect.
     fn is_well_formed(&self) -> bool {
         let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
         if !self.text.bytes().all(is_allowed) {
@@ -142,7 +143,7 @@ impl PeerUrl {
         has_valid_zone && self.host().parse::<Ipv6Addr>().is_ok()
     }
 
-    /// The name that a certificate must be for.
+    /// Returns the host name against which the peer's certificate is verified.
     pub(crate) fn host(&self) -> &str {
         match &self.address {
             // Strips the IPv6 zone, which is not part of the address in a certificate.
@@ -180,7 +181,7 @@ fn tcp_address(authority: &str, default_port: u16) -> Option<Address> {
     Some(Address::Tcp { host, port })
 }
 
-/// Picks one of a peer's URLs: the same until it fails, then the next.
+/// Selects which of a peer's URLs to dial. It keeps the same URL until that fails, then moves to the next.
 pub(crate) struct Picker(Mutex<PickerState>);
 
 struct PickerState {
@@ -208,7 +209,7 @@ impl Picker {
         self.0.lock().urls.iter().all(predicate)
     }
 
-    /// Goes on to the next URL, unless another task already did.
+    /// Moves to the next URL after `url` has failed, unless another task has already done so.
     pub(crate) fn unreachable(&self, url: &PeerUrl) {
         let mut picked = self.0.lock();
         if picked.urls[picked.at] == *url {

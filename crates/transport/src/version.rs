@@ -1,4 +1,4 @@
-//! The version of a member, as far as it decides whether members are compatible.
+//! The major and minor version of a member, which determine whether two members are compatible.
 
 /// A version without its patch number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -23,7 +23,7 @@ pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 pub(crate) const ACCEPTS: HeaderName = HeaderName::from_static("x-etched-takes");
 /// See [`Raft::history`](crate::Raft::history).
 pub(crate) const HISTORY: HeaderName = HeaderName::from_static("x-etched-history");
-/// Snapshots as rows, in the format of this release. Another format gets another name.
+/// Identifies this release's row format for snapshots. A different format must use a different name.
 pub(crate) const ROWS: &str = "rows-1";
 
 /// Maximum number of bytes read from an error response. The body is a single sentence.
@@ -84,7 +84,7 @@ pub(crate) fn check(local: &LocalMember, headers: &HeaderMap) -> Result<(), &'st
     Ok(())
 }
 
-/// The version in a header; None if the header contains something else.
+/// Parses the version in a header. Returns the default version if the header is missing, and None if it is invalid.
 fn version(headers: &HeaderMap, name: &HeaderName) -> Option<Version> {
     match header_str(headers, name) {
         "" => Some(DEFAULT_VERSION),
@@ -97,13 +97,13 @@ pub(crate) fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a s
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// An id as etcd reads it: hex digits, nothing else.
+/// Parses an id as etcd does, accepting only hexadecimal digits.
 pub(crate) fn parse_id(text: &str) -> Option<u64> {
     let digits = text.bytes().all(|byte| byte.is_ascii_hexdigit());
     digits.then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
-/// The request for a stream from `peer`.
+/// Builds the GET request that opens a stream from `peer`.
 pub(crate) fn get(
     local: &LocalMember,
     url: &PeerUrl,
@@ -116,7 +116,7 @@ pub(crate) fn get(
     request
 }
 
-/// A request that carries messages.
+/// Builds a POST request that carries a raft message or a snapshot.
 pub(crate) fn post(
     local: &LocalMember,
     url: &PeerUrl,
@@ -162,7 +162,7 @@ pub(crate) async fn error_from_response(
     response: Response<Incoming>,
 ) -> Error {
     let status = response.status();
-    // A proxy between the members can answer with these codes too, but it does not name the cluster.
+    // A proxy between the members can return these status codes too, but its response has no cluster id header.
     let is_of_member = response.headers().get(CLUSTER_ID) == Some(&local.headers.cluster_id);
     match status {
         StatusCode::GONE | StatusCode::FORBIDDEN if is_of_member => Error::Removed,

@@ -17,11 +17,11 @@ pub struct ClientUrl {
     pub record: SrvRecord,
 }
 
-/// Asks the name servers of this machine for the client URLs of a cluster, those with TLS first. The names of the
-/// services end with a dash and `suffix`, if it is not empty.
+/// Looks up a cluster's client URLs in DNS, and returns the https URLs first. A non-empty `suffix` is appended to the
+/// service names after a dash.
 ///
 /// # Errors
-/// Neither service has a record; the text is etcd's.
+/// Neither service has a record. The message matches etcd's.
 pub async fn find_client_urls(domain: &str, suffix: &str) -> Result<Vec<ClientUrl>, String> {
     let names = NameServers::from_system_config();
     let dash = if suffix.is_empty() { "" } else { "-" };

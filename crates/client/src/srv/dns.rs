@@ -26,7 +26,7 @@ use super::resolver::{self, LookupError};
 /// Schemes, and the services that list the members with URLs of this scheme.
 const SERVICES: [(&str, &str); 2] = [("https", "etcd-server-ssl"), ("http", "etcd-server")];
 
-/// The domain that lists the members, and this member.
+/// The settings for SRV discovery, and the identity of the local member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsDiscovery {
     /// Domain with the SRV records.
@@ -37,14 +37,14 @@ pub struct DnsDiscovery {
     pub name: String,
     /// Peer URLs that this member advertises.
     pub peer_urls: Vec<String>,
-    /// Whether this member joins a cluster that exists.
+    /// Whether the local member is joining an existing cluster.
     pub joins: bool,
 }
 
-/// Asks the name servers of this machine for the members of a cluster. The result has one `name=URL` per record.
+/// Looks up a cluster's members in DNS. Returns one `name=URL` per SRV record.
 ///
 /// # Errors
-/// No member was found; the text is etcd's.
+/// No member was found. The message matches etcd's.
 pub fn find_members(wanted: &DnsDiscovery) -> Result<Vec<String>, String> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_io().enable_time().build().map_err(|error| error.to_string())?;
@@ -53,7 +53,7 @@ pub fn find_members(wanted: &DnsDiscovery) -> Result<Vec<String>, String> {
     })
 }
 
-/// What the name servers answered.
+/// The results of the SRV and address lookups.
 struct SrvLookup<'a> {
     wanted: &'a DnsDiscovery,
     /// Host and port of each record, or the reason why there are none, in the order of [`SERVICES`].
@@ -130,7 +130,8 @@ impl<'a> SrvLookup<'a> {
         if members.is_empty() { Err(errors) } else { Ok(members) }
     }
 
-    /// The members that one service lists. `number` is the name of the next member whose name is not known.
+    /// Returns the members that one SRV service lists. `number` is the counter that supplies placeholder names for
+    /// other members.
     fn service_members(
         &self,
         scheme: &str,
@@ -192,7 +193,7 @@ impl DnsDiscovery {
         format!("_{}._tcp.{}", self.service_name(service), self.domain)
     }
 
-    /// A number that is not the name of this member.
+    /// Returns the next numeric placeholder name, skipping a number that equals the local member's name.
     fn next_number(&self, number: &mut u32) -> String {
         let taken = number.to_string() == self.name;
         let next = *number + u32::from(taken);
@@ -201,7 +202,7 @@ impl DnsDiscovery {
     }
 }
 
-/// Returns None for a socket file.
+/// Returns the host and port of a URL, or None for a Unix socket.
 fn host_and_port(url: &str) -> Option<(&str, u16)> {
     let url = MemberUrl::split(url)?;
     Some((url.host, url.port.parse().ok()?))
@@ -210,12 +211,12 @@ fn host_and_port(url: &str) -> Option<(&str, u16)> {
 /// One SRV record.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SrvRecord {
-    /// The lowest comes first.
+    /// Records with a lower value are preferred.
     pub priority: u16,
     /// The target host, without the trailing dot.
     pub host: String,
     pub port: u16,
-    /// Share of the clients among records of one priority.
+    /// Relative share of connections among records with the same priority.
     pub weight: u16,
 }
 
@@ -254,7 +255,7 @@ impl NameServers {
             }
         }
         records.sort();
-        // The target "." says that the service does not exist.
+        // A target of "." means that the service is not available.
         records.retain(|record| !record.host.is_empty());
         if records.is_empty() {
             return Err(LookupError::no_such_host(&self.conf).describe(name));

@@ -13,14 +13,14 @@ const NDOTS_MAX: u32 = 15;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ResolvConf {
-    /// At least one.
+    /// The name servers. Never empty.
     pub(super) servers: Vec<SocketAddr>,
-    /// How often each server is asked; at least once.
+    /// Number of attempts per server. At least 1.
     pub(super) attempts: u32,
-    /// The time for one exchange with one server.
+    /// Timeout for one query to one server.
     pub(super) timeout: Duration,
     pub(super) only_tcp: bool,
-    /// Domains that complete a name, without a final dot.
+    /// The search domains, without a trailing dot.
     search: Vec<String>,
     /// A name with fewer dots is tried with the search list first.
     ndots: u32,
@@ -78,7 +78,7 @@ impl ResolvConf {
         }
     }
 
-    /// The absolute names that a name may mean, in the order in which they are tried.
+    /// Expands `name` with the search list, and returns the absolute names in the order in which to try them.
     pub(super) fn absolute_names(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
@@ -124,7 +124,8 @@ fn without_root(domain: &str) -> String {
     domain.strip_suffix('.').unwrap_or(domain).to_owned()
 }
 
-/// Only an address is allowed. It may have a zone, as in `fe80::1%eth0`, which the C library translates.
+/// Parses a name server, which must be an IP address. It may have a zone, as in `fe80::1%eth0`, which the C library
+/// resolves.
 fn server_address(text: &str) -> Option<SocketAddr> {
     text.split('%').next()?.parse::<IpAddr>().ok()?;
     (text, DNS_PORT).to_socket_addrs().ok()?.next()

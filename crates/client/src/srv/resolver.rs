@@ -64,7 +64,7 @@ impl LookupError {
         Self { server: conf.servers[0], failure: Failure::NoSuchHost }
     }
 
-    /// The text of etcd's error for this name.
+    /// Formats the error for a lookup of `name`, as etcd does.
     pub(super) fn describe(&self, name: &str) -> String {
         format!("lookup {name} on {}: {}", self.server, self.failure)
     }
@@ -115,7 +115,7 @@ async fn ask_server(
     request.add_query(query.clone());
     request.edns.insert(Edns::new()).set_max_payload(UDP_PAYLOAD_BYTES);
     let mut response = exchange(conf, server, &request).await?;
-    // RFC 6891, section 7: the response of a server that does not know EDNS.
+    // A server without EDNS support responds with FORMERR (RFC 6891, section 7), so retry without EDNS.
     if response.metadata.response_code == ResponseCode::FormErr {
         request.edns = None;
         response = exchange(conf, server, &request).await?;

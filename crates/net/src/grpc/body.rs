@@ -17,7 +17,7 @@ pub trait ChunkSource: Send {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, Status>>>;
 
-    /// Whether the last chunk ended in the middle of a message. No status can be sent there.
+    /// Whether the last chunk ended in the middle of a message. A gRPC status cannot be sent at that point.
     fn is_inside_message(&self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! Frames of gRPC messages: one byte of flags, four bytes of length, the message.
+//! gRPC message framing. A frame consists of a one-byte flag, a four-byte length and the message.
 
 use std::io::Read;
 use std::pin::Pin;
@@ -20,7 +20,7 @@ const GZIP_RATIO_MAX: usize = 1032;
 pub enum Framed {
     /// The whole message.
     Whole(Bytes),
-    /// A large message. Boxed, because all other values are smaller.
+    /// A large message that is sent in chunks. Boxed to keep the enum small.
     Large(Box<ChunkedMessage>),
 }
 
@@ -48,7 +48,7 @@ impl Framed {
         }
     }
 
-    /// Attaches a summary to a large message, to be used in its place.
+    /// Attaches a summary to a chunked message. `summary` returns it in place of the full message.
     #[must_use]
     pub fn with_summary(mut self, summary: Bytes) -> Self {
         if let Self::Large(large) = &mut self {
@@ -110,7 +110,7 @@ impl From<Bytes> for Framed {
     }
 }
 
-/// A compressed message with its prefix, which grows piece by piece.
+/// Builds a gzip-compressed, length-prefixed message incrementally.
 pub struct GzipMessage(flate2::write::GzEncoder<Vec<u8>>);
 
 impl Default for GzipMessage {
@@ -192,10 +192,11 @@ impl MessageReader {
         Self { body, chunk: Bytes::new(), buffer: BytesMut::new(), encoding, limit, ended: false }
     }
 
-    /// The next message. None after the last one.
+    /// Returns the next message, or None at the end of the stream.
     ///
     /// # Errors
-    /// The status that ends the call; [`tonic::Code::Cancelled`] if the client has left.
+    /// Returns the status with which the call must end. It is [`tonic::Code::Cancelled`] if the client has
+    /// disconnected.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.next_with_capacity(|_, _| Poll::Ready(Ok(()))).await
     }
@@ -252,7 +253,8 @@ impl MessageReader {
         }
     }
 
-    /// The end of the body. As in etcd, an incomplete prefix is ignored.
+    /// Returns the result for the end of the body: an error if a message is truncated. As in etcd, an incomplete prefix
+    /// is ignored.
     fn end(&self) -> Result<Option<Bytes>, Status> {
         if self.is_truncated() { Err(Status::internal("unexpected EOF")) } else { Ok(None) }
     }
@@ -267,7 +269,8 @@ impl MessageReader {
                 return Poll::Ready(Err(too_large(length, self.limit)));
             }
             if let Some(message) = waiting.get(PREFIX_LEN..PREFIX_LEN + length) {
-                // A message that has to wait stays compressed, and is decompressed again.
+                // If there is no capacity yet, the message stays in the buffer compressed, and is decompressed again on
+                // the next poll.
                 let plain = self.decompress(flag, message)?;
                 ready!(poll_capacity(ReceiveProgress::complete(
                     plain.as_ref().map_or(length, Bytes::len)
@@ -281,7 +284,7 @@ impl MessageReader {
             ready!(poll_capacity(ReceiveProgress { expected, received: received - PREFIX_LEN }))?;
             // The buffer grows with the received bytes. An announced length alone allocates nothing.
             if !self.buffer.is_empty() && received >= length / 4 {
-                // Otherwise the buffer would double for the last bytes.
+                // Reserve the rest now. Otherwise the buffer would double in size just to hold the last few bytes.
                 self.buffer.reserve(PREFIX_LEN + length - received);
             }
         }
@@ -302,7 +305,7 @@ impl MessageReader {
         }
     }
 
-    /// None if the message is not compressed.
+    /// Decompresses a message. Returns None if it is not compressed.
     fn decompress(&self, flag: u8, message: &[u8]) -> Result<Option<Bytes>, Status> {
         match (flag, self.encoding) {
             (0, _) => Ok(None),

@@ -19,14 +19,14 @@ pub struct GrpcHeaders<'a> {
     encoding: Option<&'a HeaderValue>,
     /// `client-api-version`.
     pub client_version: Option<&'a HeaderValue>,
-    /// The header `token`, or another header with the same meaning.
+    /// The value of the `token` header or one of its aliases.
     token: Option<&'a HeaderValue>,
     authorization: Option<&'a HeaderValue>,
     /// Whether the request names a host.
     has_host: bool,
     /// Whether the request comes from the JSON gateway.
     pub through_gateway: bool,
-    /// Whether the client requires a member that knows a leader.
+    /// Whether the client wants the call to fail if the member has no leader.
     pub requires_leader: bool,
 }
 
@@ -124,7 +124,7 @@ impl<'a> GrpcHeaders<'a> {
         Ok(())
     }
 
-    /// The timeout of the call, for a request without [`Self::rejection`]. None if it has none.
+    /// Returns the call's timeout, if it has one. Meaningful only if [`Self::rejection`] returned None.
     pub fn call_timeout(&self) -> Option<Duration> {
         self.timeout.as_ref().ok().copied().flatten()
     }
@@ -149,14 +149,15 @@ impl<'a> GrpcHeaders<'a> {
         }
     }
 
-    /// The content type of the response. It has the subtype of the request, if there is one.
+    /// Returns the response's content type, which echoes the request's subtype. Returns None if the request has no
+    /// subtype.
     pub fn response_content_type(&self) -> Option<HeaderValue> {
         let subtype = subtype(self.content_type).filter(|tail| !tail.is_empty())?;
         HeaderValue::from_bytes(&[b"application/grpc+", subtype].concat()).ok()
     }
 }
 
-/// The part after `application/grpc`. None for another type.
+/// Returns the subtype that follows `application/grpc`, or None if the content type is not gRPC.
 fn subtype(content_type: &[u8]) -> Option<&[u8]> {
     let tail = content_type.strip_prefix(b"application/grpc")?;
     match tail.first() {

@@ -28,7 +28,7 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// Upper bounds of the buckets of handling times, in milliseconds: those of the Prometheus libraries.
+/// Upper bounds of the handling-time histogram buckets, in milliseconds. These are the Prometheus default buckets.
 const HANDLING_BUCKETS_MS: [u64; 11] = [5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000];
 
 /// Counters of one method.

@@ -33,14 +33,15 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use tokio::time::Instant;
 use tonic::Status;
 
-/// A health check with this header gets "no leader" from a member that cannot serve, whatever the cause. etcd ignores it.
+/// Header for health checks. If it is set, a member that cannot serve for any reason responds with "no leader". etcd
+/// ignores this header.
 pub const FITNESS_PROBE: &str = "etched-fitness-probe";
 /// The gRPC proxy sets this header on a watch request. A member echoes it to promise that no progress response
 /// overtakes an event. The proxy also sends progress requests for itself, so its requests do not open a progress
 /// window.
 pub const ORDERED_PROGRESS: &str = "etched-ordered-progress";
 
-/// A response that is only a status.
+/// Builds a trailers-only response, which carries a status and no message.
 pub fn error(status: &Status) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     let headers = response.headers_mut();

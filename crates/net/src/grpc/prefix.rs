@@ -8,7 +8,7 @@ pub const PREFIX_LEN: usize = 5;
 /// One byte of flags, followed by four bytes of length.
 #[derive(Debug, Clone, Copy)]
 pub struct Prefix {
-    /// 1 if the message is compressed, and otherwise 0. A sender may have written any value.
+    /// 1 if the message is compressed, 0 if not. The value is not validated, so it can be any byte.
     pub flag: u8,
     /// Length of the message without its prefix.
     pub length: usize,
@@ -41,7 +41,7 @@ pub fn split_message(buffer: &mut BytesMut) -> Option<Bytes> {
     Some(buffer.split_to(length).freeze())
 }
 
-/// The position in a stream of messages.
+/// Tracks the message boundaries in a gRPC byte stream.
 #[derive(Debug, Default)]
 pub struct MessagePosition {
     /// The received part of the next message's prefix.

@@ -11,7 +11,7 @@ use crate::http2::body::RequestBody;
 
 /// The body of a request.
 pub enum GrpcRequestBody {
-    /// From a connection.
+    /// The body of a request received over HTTP/2.
     Connection(RequestBody),
     /// Framed messages from the JSON gateway. An error ends the call.
     Gateway(Pin<Box<dyn ChunkSource>>),
@@ -30,7 +30,7 @@ impl GrpcRequestBody {
         }
     }
 
-    /// The next piece. None after the last one.
+    /// Polls for the next chunk. Returns None at the end of the body.
     pub(super) fn poll_data(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Streaming responses: their compression, and their end when the client's deadline passes.
+//! Streaming responses, with optional compression and enforcement of the client's deadline.
 
 use std::future::Future as _;
 use std::pin::Pin;
@@ -13,7 +13,7 @@ use super::body::{Body, ChunkSource};
 use super::encoding::{Encoding, deadline_exceeded, start_headers};
 use super::frame::GzipMessage;
 
-/// A streaming response with the compression of the request. It ends at `deadline` at the latest.
+/// Builds a streaming response that is compressed with `encoding`. The stream fails if it is still open at `deadline`.
 pub fn stream(
     source: impl ChunkSource + 'static,
     encoding: Encoding,

@@ -40,7 +40,7 @@ impl AbandonedStreams {
         self.discarded_bytes = self.discarded_bytes.saturating_add(length as u32);
     }
 
-    /// The increment for the window of the connection, if one is due.
+    /// Returns the increment for a connection-level WINDOW_UPDATE, once enough bytes have been discarded.
     pub(super) fn take_refund(&mut self) -> Option<u32> {
         (self.discarded_bytes >= REFUND_MIN).then(|| std::mem::take(&mut self.discarded_bytes))
     }

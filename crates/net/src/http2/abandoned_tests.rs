@@ -1,4 +1,4 @@
-//! Tests with streams that the server ends while their client still sends.
+//! Tests of streams that the server ends while the client is still sending.
 
 use std::future::poll_fn;
 
@@ -22,7 +22,7 @@ const END_HEADERS: u8 = 4;
 /// A message of the same length as a lease renewal.
 const RENEWAL: [u8; 15] = [0; 15];
 
-/// Reads a message, looks for another one, and ends the call.
+/// Reads one message, polls once for another, and ends the call.
 async fn respond(request: Request<RequestBody>) -> Response<Body> {
     let mut body = request.into_body();
     poll_fn(|cx| body.poll_data(cx)).await;
@@ -51,7 +51,8 @@ async fn updates_until(client: &mut DuplexStream, kind: u8) -> Vec<(u32, u32)> {
     }
 }
 
-/// The updates that follow the reset of a stream, if its client sends this many more messages.
+/// Returns the WINDOW_UPDATE frames that the server sends when a client sends `messages` more messages on a reset
+/// stream.
 fn updates_after_reset(messages: usize) -> Vec<(u32, u32)> {
     let runtime = Builder::new_current_thread().enable_time().build().unwrap();
     LocalSet::new().block_on(&runtime, async {

@@ -1,4 +1,4 @@
-//! Tests of the pings that the library gets from the filter.
+//! Tests of which pings the filter passes to h2, and when.
 
 use super::bdp_ping::{FRAME, WRITTEN_BYTES_MIN};
 use super::filter::{Filter, PREFACE};

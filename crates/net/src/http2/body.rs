@@ -45,15 +45,15 @@ pub(super) struct BodyReceiver(Arc<Mutex<RecvBuffer>>);
 struct RecvBuffer {
     /// None after the reader is gone or the stream has failed.
     stream: Option<RecvStream>,
-    /// The first received bytes.
+    /// The first unread chunk, stored without copying.
     first: Bytes,
-    /// All later bytes.
+    /// The unread bytes that arrived after `first`.
     rest: BytesMut,
-    /// The error of the stream, until the reader gets it.
+    /// The stream's error, kept until it is returned to the reader.
     error: Option<h2::Error>,
     /// Wakes the exchange's task, which drains the stream while the reader is busy.
     task: Option<Waker>,
-    /// Whether the reader is waiting for data, and so is the task that h2 wakes.
+    /// Whether the reader is waiting for data. If so, h2 wakes the reader instead of the exchange's task.
     is_awaited: bool,
     /// Whether the reader has received any bytes. If it then asks for more, the stream gets its full window.
     has_read: bool,
@@ -66,7 +66,7 @@ struct RecvBuffer {
 }
 
 impl RequestBody {
-    /// The body of a request that was just accepted. Most bodies have arrived completely by then.
+    /// Creates the body of a newly accepted request. Most bodies have already arrived in full at this point.
     pub(super) fn new(
         mut stream: RecvStream,
         opener: &WindowOpener,
@@ -81,7 +81,7 @@ impl RequestBody {
                 return (Self::Whole(Some(data)), None);
             }
             Poll::Ready(Some(Ok(data))) => data,
-            // The next call returns the error again.
+            // An error can be ignored here, because the next poll of the stream returns it again.
             _ => Bytes::new(),
         };
         if opener.wide().on_open() {
@@ -110,7 +110,7 @@ impl RequestBody {
         }
     }
 
-    /// The next bytes. None after the last ones.
+    /// Polls for the next chunk. Returns None at the end of the body.
     pub(crate) fn poll_data(
         &mut self,
         cx: &mut Context<'_>,
@@ -210,7 +210,7 @@ impl RecvBuffer {
         }
         self.has_read = true;
         self.read = self.read.saturating_add(data.len());
-        // The reader is busy from here on.
+        // The reader will now be busy with this chunk, so the exchange's task takes over draining.
         self.pause();
         Poll::Ready(Some(Ok(data)))
     }
@@ -221,7 +221,7 @@ impl Drop for BodyReader {
         let mut recv_buf = self.0.lock();
         let unread = recv_buf.first.len() + recv_buf.rest.len();
         if let Some(mut stream) = recv_buf.stream.take() {
-            // The response may take long, and other streams need the window.
+            // Release the capacity now, because the response may take a long time and other streams need the window.
             release(&mut stream, unread);
             if !stream.is_end_stream() {
                 let id = stream.stream_id().as_u32();

@@ -1,4 +1,4 @@
-//! One HTTP/2 request and its response. Each has its own task.
+//! Runs an exchange: one HTTP/2 request and its response. Each exchange has its own task.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -19,7 +19,7 @@ use crate::grpc::{Body, MessagePosition};
 #[derive(Debug, Clone, Copy)]
 pub struct RefusedStream;
 
-/// Why an exchange ended early. The client knows the reason.
+/// The error with which an exchange ended early. The client already knows the cause.
 type StreamError = h2::Error;
 
 /// Waits for the response and sends it. Returns early if the client cancels the request.
@@ -56,7 +56,7 @@ pub(super) async fn run(
     }
 }
 
-/// Sends the headers of a response, and returns its body.
+/// Sends the response headers. Returns a future that sends the body, or None if there is no body to send.
 fn send_headers(
     response: Response<Body>,
     respond: &mut SendResponse<Bytes>,
@@ -87,7 +87,7 @@ struct SendBody {
     body: Body,
     /// Data waiting for flow-control capacity.
     waiting: Option<Bytes>,
-    /// The position in the messages of a stream.
+    /// Tracks the gRPC message boundaries in a streaming response.
     position: MessagePosition,
     receiver: Option<BodyReceiver>,
 }
@@ -117,7 +117,7 @@ impl Future for SendBody {
                 None => return Poll::Ready(this.stream.send_data(Bytes::new(), true)),
                 Some(Err(_)) => return this.reset(Reason::INTERNAL_ERROR),
                 Some(Ok(frame)) => match frame.into_data() {
-                    // Nothing follows that would have to wait for capacity.
+                    // Only the trailers follow this data, so there is no need to wait for flow-control capacity.
                     Ok(data) if matches!(this.body, Body::Trailers) => {
                         this.stream.send_data(data, false)?;
                     }
@@ -149,13 +149,14 @@ impl Future for SendBody {
 }
 
 impl SendBody {
-    /// Resets a response that cannot be completed. A status after half a message would look like a broken server.
+    /// Resets the stream of a response that cannot be completed. Sending a status in the middle of a message would look
+    /// like a server bug.
     fn reset(&mut self, reason: Reason) -> Poll<Result<(), StreamError>> {
         self.stream.send_reset(reason);
         Poll::Ready(Err(reason.into()))
     }
 
-    /// Waits until the client has capacity.
+    /// Waits until the client's flow-control window allows more data to be sent.
     fn poll_capacity(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamError>> {
         while self.stream.capacity() == 0 {
             match ready!(self.stream.poll_capacity(cx)) {
@@ -167,8 +168,8 @@ impl SendBody {
     }
 }
 
-/// The reset code for a response that ends with these trailers in the middle of a message. It depends on whether the
-/// client's deadline is over or the client has left.
+/// Returns the RST_STREAM code for a response that ends with these trailers in the middle of a message. The code is
+/// CANCEL if the deadline passed or the client cancelled, and INTERNAL_ERROR otherwise.
 fn reset_reason(trailers: &HeaderMap) -> Reason {
     let code = trailers.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()));
     match code {

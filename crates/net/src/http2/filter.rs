@@ -54,7 +54,7 @@ const PRIORITY_BYTES: usize = 5;
 
 /// A header block that h2 rejects with a stream error rather than a connection error: a regular field before `:method`.
 const STREAM_ERROR_BLOCK: &[u8] = &[0x90, 0x82];
-/// A block that is not valid.
+/// A malformed header block, which makes h2 close the connection.
 const MALFORMED_BLOCK: &[u8] = &[0x80];
 
 /// The state of one connection.
@@ -65,13 +65,13 @@ pub(super) struct Filter {
     pub(super) bdp_ping: BdpPing,
     /// Remaining bytes of the frame that is being passed through.
     pass_bytes: usize,
-    /// Incomplete frames.
+    /// Bytes of incomplete frames, buffered until the rest arrives.
     held: Vec<u8>,
     /// Number of bytes needed before the frame can be classified.
     needed_bytes: usize,
     /// Whether all headers are rewritten, because h2's HPACK table no longer matches the client's.
     rewrites: bool,
-    /// Whether everything passes, because the connection is about to end.
+    /// Whether filtering is disabled, because h2 is about to close the connection.
     is_bypassed: bool,
 }
 
@@ -131,7 +131,8 @@ impl Filter {
         0
     }
 
-    /// Reads the frames. Frames before the first change are only counted, unless everything has to be copied.
+    /// Filters the frames in `bytes`, and returns the length of the unchanged prefix. That prefix is not copied to
+    /// `out`, unless `copies` is set.
     fn filter_frames(&mut self, bytes: &[u8], copies: bool, out: &mut Vec<u8>) -> usize {
         let mut at = 0;
         let mut changed = copies.then_some(0);
@@ -303,7 +304,7 @@ impl Filter {
     }
 }
 
-/// The part of a payload that holds headers.
+/// Returns the header block of a HEADERS payload, without its padding and priority fields.
 fn header_block(head: FrameHeader, mut payload: &[u8]) -> Option<&[u8]> {
     let mut padding = 0;
     if head.has_flag(PADDED) {
@@ -317,7 +318,7 @@ fn header_block(head: FrameHeader, mut payload: &[u8]) -> Option<&[u8]> {
     payload.get(..payload.len().checked_sub(padding)?)
 }
 
-/// Writes the fields of the last block in a form that the library accepts, and without references to the table.
+/// Re-encodes the most recently decoded header block in a form that h2 accepts, without references to the HPACK table.
 fn rewrite(table: &mut DynamicTable, block: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut host = None;
@@ -327,10 +328,10 @@ fn rewrite(table: &mut DynamicTable, block: &[u8]) -> Vec<u8> {
         return STREAM_ERROR_BLOCK.to_vec();
     }
     table.replay_block(block, |name, value, validity| match (name, validity) {
-        // Above this size, the library only counts the bytes.
+        // Beyond this size, h2 only counts the header bytes, so further fields can be omitted.
         _ if out.len() > HEADERS_BYTES_MAX as usize => {}
         (b":authority", FieldValidity::NeedsRewrite) => host = Some(value.to_vec()),
-        // If the authority is empty, the client's field `host` stays.
+        // A non-empty authority replaces the client's `host` header. With an empty authority, that header is kept.
         (b"host", _) if host.as_ref().is_some_and(|host| !host.is_empty()) => {}
         (b":method", FieldValidity::NeedsRewrite) => {
             write(name, spelling::escape_method(value).as_bytes(), &mut out)
@@ -365,7 +366,7 @@ fn has_misplaced_pseudo_header(table: &mut DynamicTable, block: &[u8]) -> bool {
     is_misplaced
 }
 
-/// Appends a field without references to the table.
+/// Appends a header field as an HPACK literal, which neither uses nor changes the table.
 fn write(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.push(0);
     for text in [name, value] {

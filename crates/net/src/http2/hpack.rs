@@ -100,11 +100,12 @@ pub(super) enum FieldValidity {
     Invalid,
 }
 
-/// A block that cannot be read.
+/// The error for a header block that cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Malformed;
 
-/// The table of a client, and its state before the last block.
+/// A client's HPACK dynamic table. It also keeps its state from before the last block, so that the block can be
+/// replayed.
 #[derive(Debug)]
 pub(super) struct DynamicTable {
     /// Names and values of all entries, the oldest first.
@@ -123,7 +124,7 @@ struct State {
     entries: usize,
     /// Index of the first entry that has not been evicted.
     first: usize,
-    /// The counted size of all entries.
+    /// The table size as HPACK defines it, including the overhead of each entry.
     size: usize,
     size_max: usize,
 }
@@ -232,7 +233,8 @@ impl DynamicTable {
         Ok(())
     }
 
-    /// The field with this index. Indexes count the static fields first, and then the entries from the newest on.
+    /// Looks up a field by its HPACK index. The static table comes first, followed by the dynamic entries from newest
+    /// to oldest.
     fn get(&self, index: usize) -> Result<(&[u8], &[u8], FieldValidity), Malformed> {
         let index = index.checked_sub(1).ok_or(Malformed)?;
         if let Some((name, value)) = STATIC_TABLE.get(index) {
@@ -304,7 +306,7 @@ fn decode_integer(block: &mut &[u8], prefix: u32) -> Result<usize, Malformed> {
     let mask = (1 << prefix) - 1;
     let mut number = usize::from(*first) & mask;
     if number == mask {
-        // The library reads no more than four further bytes.
+        // h2 accepts at most four continuation bytes.
         for shift in [0, 7, 14, 21, 28] {
             let byte;
             (byte, rest) = rest.split_first().filter(|_| shift < 28).ok_or(Malformed)?;
@@ -364,7 +366,7 @@ fn is_plain(byte: &u8) -> bool {
 }
 
 fn path_needs_rewrite(value: &[u8]) -> bool {
-    // The library drops what follows a `#`.
+    // h2's URI parser drops everything after a `#`.
     !matches!(value.first(), Some(b'/' | b'*'))
         || value.contains(&b'#')
         || PathAndQuery::try_from(value).is_err()
@@ -383,7 +385,7 @@ fn is_token_in_lower_case(byte: &u8) -> bool {
 mod tests {
     use super::*;
 
-    /// Reads this many blocks, and returns what stays in memory after them.
+    /// Decodes `block` the given number of times. Returns how many entries and bytes the table still holds in memory.
     fn left_of(blocks: usize, block: &[u8]) -> (usize, usize) {
         let mut table = DynamicTable::default();
         for _ in 0..blocks {

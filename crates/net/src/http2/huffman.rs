@@ -3,7 +3,7 @@
 //! The code is canonical: the codes of one length count upwards in the order of their bytes, and begin after the
 //! shorter codes. So the lengths define the whole code.
 
-/// Bytes by the length of their codes, in bits.
+/// The symbols, grouped by the length of their code in bits.
 const LENGTHS: [(u32, &[u8]); 21] = [
     (5, b"012aceiost"),
     (6, b" %-./3456789=A_bdfghlmnpru"),
@@ -40,7 +40,7 @@ const LENGTHS: [(u32, &[u8]); 21] = [
     (30, b"\x0a\x0d\x16"),
 ];
 
-/// Bits of the longest code.
+/// Length of the longest code, in bits.
 const CODE_BITS_MAX: u32 = 30;
 
 /// For each length, the first code after the codes of that length, left-aligned in a word.

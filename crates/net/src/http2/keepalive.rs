@@ -1,4 +1,4 @@
-//! Pings silent clients, and closes the connections of those that do not answer.
+//! Pings idle clients, and closes the connection if a client does not respond.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -12,14 +12,14 @@ use tokio::time::{Instant, Sleep};
 /// When the client last sent something.
 pub(super) type LastReceived = Rc<Cell<Instant>>;
 
-/// Pings a silent client, and reports if it does not answer in time.
+/// Pings an idle client, and detects when the ping times out.
 pub(super) struct KeepAlive {
     interval: Duration,
     timeout: Duration,
     pings: PingPong,
     last_received: LastReceived,
     timer: Pin<Box<Sleep>>,
-    /// When the ping was sent, if it is not answered yet.
+    /// When the outstanding ping was sent, if there is one.
     ping_sent_at: Option<Instant>,
 }
 

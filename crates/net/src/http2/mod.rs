@@ -87,7 +87,8 @@ pub struct Settings {
     pub memory_limit: Option<usize>,
 }
 
-/// A connection. It ends when the client closes it, or after [`Self::graceful_shutdown`] when all requests are answered.
+/// A future that serves one HTTP/2 connection. It completes when the client closes the connection, or when all requests
+/// have finished after [`Self::graceful_shutdown`].
 pub struct Connection<S, A> {
     state: State<S>,
     handler: A,
@@ -148,7 +149,7 @@ where
         }
     }
 
-    /// Accepts no more requests. Accepted requests are still answered.
+    /// Stops accepting requests. Requests in flight run to completion.
     pub fn graceful_shutdown(&mut self) {
         self.is_shutting_down = true;
         if let State::Open(connection) = &mut self.state {
@@ -179,7 +180,8 @@ where
                 State::Handshaking(handshake) => {
                     let mut connection = match Pin::new(handshake).poll(cx)? {
                         Poll::Ready(connection) => connection,
-                        // A client that has sent nothing does not wait for a response.
+                        // A client that has not completed the handshake has no requests in flight, so close
+                        // immediately.
                         Poll::Pending if this.is_shutting_down => return Poll::Ready(Ok(())),
                         Poll::Pending => return Poll::Pending,
                     };

@@ -25,15 +25,15 @@ static SUPPRESSED_LINES: AtomicU64 = AtomicU64::new(0);
 /// Finds the RST_STREAM and GOAWAY frames among the bytes that are written to one connection.
 #[derive(Debug, Default)]
 pub(super) struct ErrorFrameScanner {
-    /// The written part of the next frame's header, and of a payload that is needed.
+    /// The bytes seen so far of a split frame header, or of an error frame's header and payload.
     buf: Vec<u8>,
     /// Remaining bytes of the current payload.
     remaining: usize,
 }
 
 impl ErrorFrameScanner {
-    /// Reads written bytes, and calls `on_error` for each RST_STREAM and GOAWAY: the stream, or 0 for the connection, the
-    /// code and the reason.
+    /// Scans outgoing bytes, and calls `on_error` for each RST_STREAM and GOAWAY frame. The arguments are the stream id
+    /// (0 for the connection), the error code and the debug data.
     pub(super) fn scan(
         &mut self,
         mut written: &[u8],
@@ -46,7 +46,7 @@ impl ErrorFrameScanner {
                 written = &written[count..];
                 continue;
             }
-            // Most frames are complete and are not refusals.
+            // Fast path: the frame header is complete, and the frame is not an error frame.
             if self.buf.is_empty()
                 && let Some(head) = FrameHeader::parse(written)
                 && !matches!(head.kind, RST_STREAM | GOAWAY)
@@ -89,7 +89,7 @@ impl ErrorFrameScanner {
     }
 }
 
-/// The stream, the code and the reason in a frame.
+/// Returns the stream id, error code and debug data of an RST_STREAM or GOAWAY frame.
 fn parse_error_frame(head: FrameHeader, payload: &[u8]) -> Option<(u32, Reason, &[u8])> {
     let (code, debug_data) = match head.kind {
         GOAWAY => payload.get(4..)?,

@@ -11,13 +11,13 @@ use tokio::time::timeout;
 use super::{Connection, PREFACE, Settings};
 use crate::grpc::Body;
 
-/// Bytes that a client's socket accepts before the client reads. The server has more to send.
+/// Capacity of the client's socket buffer. The server has more than this to send.
 const UNREAD_MAX: usize = 64;
 const SECOND: Duration = Duration::from_secs(1);
 const PINGS: Settings =
     Settings { max_streams: u32::MAX, keepalive: Some((SECOND, SECOND)), memory_limit: None };
 
-/// Runs a test in simulated time, which passes while all tasks wait.
+/// Runs a test with a paused clock, which advances whenever all tasks are idle.
 fn in_short_time(test: impl Future<Output = ()>) {
     let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("a runtime without network").block_on(test);

@@ -1,4 +1,5 @@
-//! The socket that the HTTP/2 library uses. It contains the [`Filter`], the [`Windows`] and the log of refused requests.
+//! The socket wrapper that h2 reads from and writes to. It applies the [`Filter`], inserts the frames from [`Windows`],
+//! and logs rejected requests.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
-//! Encodes methods and paths that the HTTP/2 library cannot store.
+//! Escapes request methods and paths that h2 cannot represent.
 //!
-//! The server has no such method or path, but its response must name them as the client wrote them.
+//! The server never serves such a method or path, but its error response must quote it as the client sent it.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -34,12 +34,12 @@ fn escape(text: &[u8], out: &mut String) {
     }
 }
 
-/// A method as the client wrote it.
+/// Returns the method as the client sent it, undoing any escaping.
 pub fn unescape_method(method: &http::Method) -> Cow<'_, str> {
     unescape(method.as_str(), char::from(ESCAPE))
 }
 
-/// A path as the client wrote it.
+/// Returns the path as the client sent it, undoing any escaping.
 pub fn unescape_path(path: &str) -> Cow<'_, str> {
     unescape(path, PATH_ESCAPE)
 }

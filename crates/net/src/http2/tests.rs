@@ -29,7 +29,7 @@ pub(super) fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> 
     [&length[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
 }
 
-/// A field without references to the table. `how` says whether it is added to the table.
+/// Encodes a literal header field. `how` selects whether the field is added to the HPACK table.
 fn field(how: u8, name: &str, value: &str) -> Vec<u8> {
     let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
     [vec![how], text(name), text(value)].concat()
@@ -50,13 +50,13 @@ pub(super) fn call(authority: &str) -> Vec<u8> {
     .concat()
 }
 
-/// The same headers, from the table.
+/// The same headers, encoded as references to the HPACK table.
 const AGAIN: &[u8] = &[0x83, 0x86, 0xbf, 0xbe];
 
 /// A connection whose client has sent all its bytes and keeps the connection open.
 struct Sent<'a> {
     bytes: &'a [u8],
-    /// Bytes that arrive at a time.
+    /// Maximum number of bytes returned per read.
     size: usize,
 }
 
@@ -78,7 +78,8 @@ impl AsyncRead for Sent<'_> {
     }
 }
 
-/// The filtered `bytes`. They arrive in parts of `size`, and the library asks for `capacity` bytes at a time.
+/// Runs `bytes` through the filter, and returns its output. The input arrives in chunks of `size` bytes, and the output
+/// is read `capacity` bytes at a time.
 fn pass_into(capacity: usize, bytes: &[u8], size: usize) -> Vec<u8> {
     let bytes = [PREFACE, bytes].concat();
     let heard = LastReceived::new(Cell::new(Instant::now()));
@@ -103,7 +104,7 @@ fn pass(bytes: &[u8], size: usize) -> Vec<u8> {
     pass_into(8 << 10, bytes, size)
 }
 
-/// The requests that the library accepts, by their streams.
+/// Returns the requests that h2 accepts, with their stream ids.
 fn accepted(bytes: &[u8]) -> Vec<(u32, Request<()>)> {
     let cx = &mut Context::from_waker(Waker::noop());
     let mut builder = h2::server::Builder::new();
@@ -248,8 +249,8 @@ fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
     false
 }
 
-/// The filter must give the same result for any division into parts, and the library must accept everything that it
-/// accepts without the filter.
+/// The filter's output must not depend on how the input is split. Every request that h2 accepts without the filter must
+/// also be accepted with it.
 #[test]
 fn fuzzed_frames_pass_as_the_library_takes_them() {
     let seeds = [

@@ -32,7 +32,8 @@ const CREDIT_MAX: usize = 16 << 20;
 /// The connection window tracks the unread bytes in steps of this size, because each change wakes the connection's
 /// task.
 const UNREAD_STEP: usize = 256 << 10;
-/// A client usually has one watch stream and one keep-alive stream, both of which send little.
+/// Number of long-lived streams to allow for. A client usually has one watch stream and one keep-alive stream, both of
+/// which send little.
 const LONG_STREAMS: usize = 2;
 /// Connections with a shorter round-trip time do not get a permit.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
@@ -41,7 +42,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum number of connections with wide windows. On other connections, a large request needs one more round trip.
 const PERMITS_MAX: usize = 32;
 
-/// The permits that the connections of this process hold.
+/// Number of permits for wide windows that the connections of this process currently hold.
 static PERMITS: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Debug)]
@@ -67,7 +68,7 @@ pub(super) struct WideWindows {
     narrow_window: u32,
     credit: usize,
     permits_max: usize,
-    /// When the library's SETTINGS frame was sent, until it is acknowledged.
+    /// When h2's initial SETTINGS frame was sent. None once the client has acknowledged it.
     settings_sent_at: Option<Instant>,
     is_distant: bool,
     /// Received bytes that no reader has taken.
@@ -87,7 +88,8 @@ pub(super) struct WideWindows {
 }
 
 impl WideWindows {
-    /// The credits of all permits fit into a sixteenth of the memory limit.
+    /// Creates the state of a connection. The credit and the number of permits are chosen so that all credits together
+    /// fit into a sixteenth of the memory limit.
     pub(super) fn new(narrow_window: u32, memory_limit: Option<usize>) -> Self {
         let budget = memory_limit.unwrap_or(usize::MAX) / 16;
         let credit = (budget / 8).clamp(CREDIT_MIN, CREDIT_MAX);
@@ -120,7 +122,7 @@ impl WideWindows {
         is_own
     }
 
-    /// The unread bytes of one stream have changed. Returns whether the task of the connection has to run.
+    /// Records a change in one stream's number of unread bytes. Returns whether the connection's task must be woken.
     pub(super) fn on_unread(&mut self, before: usize, now: usize) -> bool {
         let window = self.connection_window();
         self.unread = self.unread + now - before;
@@ -128,7 +130,7 @@ impl WideWindows {
             || self.connection_window() > window
     }
 
-    /// A request arrives in parts. Returns whether the task of the connection has to run again.
+    /// Records a new request whose body is still arriving. Returns whether the connection's task must be woken.
     pub(super) fn on_open(&mut self) -> bool {
         self.open_requests += 1;
         let has_changed = !self.is_concurrent
@@ -171,7 +173,7 @@ impl WideWindows {
         }
         self.is_wide = !self.is_wide;
         self.unacknowledged += 1;
-        // The next turn of the connection sets its window.
+        // Wake the connection's task, so that its next poll updates the connection window.
         cx.waker().wake_by_ref();
         Some(self.narrow_window + if self.is_wide { EXTRA_WINDOW } else { 0 })
     }

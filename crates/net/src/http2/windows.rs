@@ -28,8 +28,8 @@ const _: () = assert!(
     LIBRARY_WINDOW / 3 < FULL_WINDOW,
     "the library enlarges a window only when a third of it has been read"
 );
-/// This many requests may wait after using up their initial window. The connection's window has capacity for all of
-/// them, so that they block no other stream.
+/// Maximum number of requests that can wait with their initial window used up. The connection window has room for all
+/// of them, so they do not block other streams.
 pub const WAITING_REQUESTS_MAX: usize = 4096;
 const INITIAL_WINDOW_MIN: usize = 16 << 10;
 const INITIAL_WINDOW_MAX: usize = 320 << 10;
@@ -68,7 +68,7 @@ impl WindowOpener {
         MutexGuard::map(self.0.lock(), |pending| &mut pending.wide)
     }
 
-    /// The unread bytes of one stream have changed.
+    /// Records a change in one stream's number of unread bytes, and wakes the connection's task if necessary.
     pub(super) fn on_unread(&self, before: usize, now: usize) {
         let mut pending = self.0.lock();
         if pending.wide.on_unread(before, now)
@@ -101,7 +101,8 @@ impl Windows {
         Self { first, opener, has_settings: false, unwritten: Vec::new() }
     }
 
-    /// Takes the library's first write, which is its SETTINGS frame, and returns its length. None for later writes.
+    /// Intercepts h2's first write, which is its SETTINGS frame, and lowers the initial window size in it. Returns the
+    /// length of that write, or None for later writes.
     pub(super) fn take_settings(&mut self, slices: &[IoSlice<'_>]) -> Option<usize> {
         if std::mem::replace(&mut self.has_settings, true) {
             return None;

@@ -27,12 +27,12 @@ use threads::LookupPool;
 /// How long a confirmation stays valid without a connection. The caller may give up during a slow lookup, and then
 /// retry.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(15);
-/// Maximum number of cached confirmations. Further callers are looked up on each connection.
+/// Maximum number of cached confirmations. Once the cache is full, other callers need a DNS lookup for each connection.
 const CONFIRMED_MAX: usize = 256;
 /// After this time, the remaining names of a certificate are not looked up.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Verifies certificate addresses, either for clients or for peers.
+/// Verifies that a certificate matches the remote address. Clients and peers have separate instances.
 #[derive(Default)]
 pub(crate) struct AddressVerifier {
     forward: LookupPool,
@@ -103,7 +103,7 @@ impl AddressVerifier {
         if has_only_wildcards { forward.or(reverse) } else { reverse.or(forward) }.map(Some)
     }
 
-    /// Asks one source after the other, until the caller is confirmed.
+    /// Queries the sources in order, until one confirms that the certificate matches the remote address.
     async fn look_up(
         &self,
         lookups: &LookupPool,

@@ -1,4 +1,4 @@
-//! Asks the hosts file and the name servers of this machine. Each call blocks its thread.
+//! Resolves names and addresses through the local hosts file and name servers. All calls are blocking.
 
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
@@ -17,14 +17,14 @@ use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
 /// Maximum number of bytes read from the hosts file.
 const HOSTS_BYTES_MAX: u64 = 16 << 20;
 
-/// What is looked up.
+/// The kind of lookup to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
-    /// The addresses of a name.
+    /// Forward lookup: the addresses of a host name.
     Addresses,
-    /// The names of an address in the hosts file, or else in DNS, as Go finds them.
+    /// Reverse lookup as in Go: all names of an address from the hosts file, or from DNS if the file has none.
     AllNames,
-    /// The name of an address according to the C library, which consults more sources but returns only one name.
+    /// Reverse lookup through the C library, which consults more sources but returns only one name.
     FirstName,
 }
 
@@ -70,7 +70,7 @@ fn names_in_hosts(hosts: &str, address: IpAddr) -> Vec<String> {
     lines.flatten().map(str::to_owned).collect()
 }
 
-/// Asks one server after the other, until one has the names or says that there are none.
+/// Queries the name servers in order, until one returns PTR records or reports that there are none.
 fn names_in_dns(address: IpAddr) -> io::Result<Vec<String>> {
     let (config, options) = read_system_conf().unwrap_or_else(|_| {
         // Go also asks localhost if resolv.conf names no server.
@@ -82,7 +82,8 @@ fn names_in_dns(address: IpAddr) -> io::Result<Vec<String>> {
     // The library's `Resolver` does not query for loopback addresses, which sidecar proxies connect from.
     let response = runtime.block_on(async {
         let mut response = Err(NetError::NoConnections);
-        // A pool with several servers has one timeout for all, and stops when one refuses.
+        // Use one pool per server. A pool with several servers shares one timeout among them, and gives up when one
+        // refuses the query.
         for server in config.name_servers() {
             let provider = TokioRuntimeProvider::default();
             let pool =

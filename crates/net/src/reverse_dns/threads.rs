@@ -17,13 +17,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 /// Maximum number of concurrent lookups. Further lookups wait, and their connections are closed at the timeout.
 const LOOKUPS_MAX: usize = 8;
 
-/// The lookups in one direction, for clients or for members.
+/// Runs either the forward or the reverse lookups of one listener type (client or peer).
 pub(super) struct LookupPool {
     permits: Arc<Semaphore>,
     addresses: Addresses,
 }
 
-/// Addresses with a running or waiting lookup. Each has a semaphore for one lookup.
+/// The addresses with a running or queued lookup. Each has a semaphore with a single permit.
 type Addresses = Arc<Mutex<HashMap<IpAddr, Arc<Semaphore>>>>;
 
 impl Default for LookupPool {
@@ -64,14 +64,14 @@ impl LookupPool {
     }
 }
 
-/// Everything that a lookup holds until its thread ends. It is released in this order.
+/// The resources that a lookup holds until its thread exits. The fields are dropped in declaration order.
 struct LookupGuard {
     _permit: OwnedSemaphorePermit,
     _per_address: OwnedSemaphorePermit,
     _entry: AddressEntry,
 }
 
-/// Keeps the semaphore of an address in the table.
+/// Keeps an address's semaphore in the map while a lookup for that address is running or queued.
 struct AddressEntry {
     remote: IpAddr,
     per_address: Arc<Semaphore>,
@@ -89,7 +89,7 @@ impl AddressEntry {
 impl Drop for AddressEntry {
     fn drop(&mut self) {
         let mut known = self.addresses.lock();
-        // Only this value and the table have the semaphore, so no other lookup waits.
+        // Only this entry and the map refer to the semaphore, so no other lookup is queued for this address.
         if Arc::strong_count(&self.per_address) == 2 {
             known.remove(&self.remote);
         }
@@ -117,7 +117,7 @@ mod tests {
         }
     }
 
-    /// Lookups that end when their channels are dropped.
+    /// Lookups that block until the test drops their channels.
     struct Hanging {
         lookups: Arc<LookupPool>,
         begun: Arc<AtomicUsize>,
@@ -154,7 +154,7 @@ mod tests {
             while let Some(done) = self.tasks.join_next().await {
                 assert_eq!(done.expect("no panic"), Ok(()));
             }
-            // The last threads release their permits after their response.
+            // A thread releases its permit only after sending its result, so wait for all permits.
             let all = self.lookups.permits.acquire_many(LOOKUPS_MAX as u32).await;
             drop(all.expect("never closed"));
             self.begun.load(Ordering::SeqCst)

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 /// Timeout for connecting to an endpoint. etcd uses the system's timeout, which is two minutes.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// As in etcd, one in this many connections goes to the records with weight 0, if others have a weight.
+/// If some SRV records have a positive weight, one in this many connections goes to a record with weight 0, as in etcd.
 const ZERO_WEIGHT_ONE_IN: u32 = 100;
 
 pub(super) struct Endpoints {

@@ -27,7 +27,7 @@ use endpoints::Endpoints;
 
 /// Size of a connection's buffer in each direction.
 const BUFFER: usize = 16 << 10;
-/// etcd's retry delay if the given one is zero.
+/// The retry delay to use if the configured one is zero, as in etcd.
 const RETRY_DELAY_DEFAULT: Duration = Duration::from_secs(300);
 
 /// The flags of `gateway start`.
@@ -86,10 +86,10 @@ async fn serve(listener: &TcpListener, endpoints: &Rc<Endpoints>) {
 async fn forward(mut client: TcpStream, endpoints: Rc<Endpoints>) {
     let Some(mut server) = endpoints.connect().await else { return };
     for socket in [&client, &server] {
-        // The socket also works without these options.
+        // Errors are ignored, because the socket works without these options.
         let _ = (socket.set_nodelay(true), set_keepalive(socket));
     }
-    // Both sides notice an error themselves.
+    // Errors are ignored, because both ends see the connection close.
     let _ = copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await;
 }
 

@@ -1,4 +1,4 @@
-//! Forwards a response of the server unchanged. It counts the messages and their bytes.
+//! Forwards a server's response unchanged, while counting its messages and checking their size.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -127,7 +127,7 @@ impl Listener {
     }
 }
 
-/// None if there is no certificate.
+/// Builds the TLS acceptor. Returns None if no certificate is configured.
 fn acceptor(info: &TlsInfo) -> Result<Option<TlsAcceptor>, etched_tls::Error> {
     etched_tls::check_cipher_suites(&info.cipher_suites)?;
     warn_unsupported_suites(&info.cipher_suites);
@@ -142,7 +142,7 @@ async fn handshake_and_serve(
     stream: TcpStream,
     remote: SocketAddr,
 ) -> Result<(), ConnectionError> {
-    // The socket also works without these options.
+    // Errors are ignored, because the socket works without these options.
     let _ = (stream.set_nodelay(true), set_keepalive(&stream));
     match tls_acceptor {
         None => serve_connection(shared, stream, remote).await,

@@ -74,7 +74,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         assert!(one.mark(&mut headers).is_ok() && two.mark(&mut headers).is_ok());
         assert_eq!(one.mark(&mut headers).expect_err("a loop").message(), LOOP_MESSAGE);
-        // A stream for several clients has the same ids.
+        // The ids are preserved when they are copied to the headers of a shared stream.
         let mut shared = HeaderMap::new();
         add_visited(&visited(&headers), &mut shared);
         assert!(one.mark(&mut shared).is_err() && two.mark(&mut shared).is_err());

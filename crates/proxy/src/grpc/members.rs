@@ -146,7 +146,7 @@ fn use_endpoints(proxy: &Proxy, urls: &[String]) {
     tracing::debug!(fields, "set etcd endpoints by autoSync");
 }
 
-/// The client URLs of the members that serve clients.
+/// Returns the client URLs of all members, except learners and members that have not started yet.
 async fn client_urls(proxy: &Proxy) -> Result<Vec<String>, Status> {
     let request = MemberListRequest { linearizable: true }.encode_to_vec().into();
     let response = proxy.unary(Method::MemberList, &default_headers(), &request).await?;

@@ -31,13 +31,13 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    /// Whether only a linearizable read is sure to be in order.
+    /// Whether the high-water mark is unreliable, so that only a linearizable read guarantees ordering.
     pub(super) fn is_unknown(self) -> bool {
         self.revision == 0 || self.is_incomplete
     }
 }
 
-/// The header, which is the first field of all these responses.
+/// Decodes only the response header, which is the first field of every response that is subject to ordering.
 #[derive(Clone, PartialEq, Message)]
 struct HeaderOnly {
     #[prost(message, optional, tag = "1")]

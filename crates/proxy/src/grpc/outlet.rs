@@ -30,7 +30,7 @@ const SHARED_BYTES_MAX: usize = 8 << 20;
 const TOTAL_BYTES_MAX: usize = 1 << 30;
 /// Shared data larger than this is not copied for each client.
 const COPIED_BYTES_MAX: usize = 4 << 10;
-/// Bytes that are sent at once.
+/// Size of the chunks in which buffered small messages are passed to HTTP/2.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// The total number of bytes queued for all clients.
@@ -103,7 +103,7 @@ impl ResponseSender {
         has_capacity
     }
 
-    /// Adds a message that consists of two parts. `rest` may be shared with other clients.
+    /// Queues a message that consists of `first` followed by `rest`. `rest` may be shared with other clients.
     pub(super) fn push(&self, first: &[u8], rest: &Bytes) {
         self.0.lock().push(first, rest);
     }

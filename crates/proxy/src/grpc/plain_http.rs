@@ -26,7 +26,7 @@ use super::upstream::default_headers;
 /// Timeouts for reading a key and for creating a watch, as in etcd.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Any key will do.
+/// The key that the health checks read and watch. It does not have to exist.
 const KEY: &[u8] = b"a";
 const METRICS_TIMEOUT: Duration = Duration::from_secs(30);
 const METRICS_BYTES_MAX: usize = 64 << 20;

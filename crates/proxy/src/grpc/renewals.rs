@@ -36,15 +36,15 @@ use crate::grpc::requests::RequestReader;
 /// Maximum number of pending renewals per client. At the limit, the proxy stops reading that client's requests.
 const IN_FLIGHT_MAX: usize = 10_000;
 const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-/// A response has a header and two numbers.
+/// Maximum size of a keep-alive response, which contains only a header, a lease id and a TTL.
 const RESPONSE_BYTES_MAX: usize = 1 << 10;
 
 /// Number of streams for clients with the same credentials.
 const STREAMS: i64 = 16;
 /// How long a stream without requests stays open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a server may stay silent while clients wait. Leases expire within seconds, and another server may be
-/// responsive.
+/// How long to wait for a response while renewals are pending. It is short because leases expire within seconds, and
+/// another server may be responsive.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type RenewalResult = Result<Bytes, Status>;
@@ -67,7 +67,7 @@ struct RenewalStream {
 
 #[derive(Default)]
 struct Waiters {
-    /// In the order of their arrival.
+    /// The waiting clients, in order of arrival.
     clients: Vec<oneshot::Sender<RenewalResult>>,
     /// Number of clients that asked before the in-flight request was sent.
     covered: usize,
@@ -142,7 +142,7 @@ impl RenewalStream {
         }
     }
 
-    /// Sends requests and takes responses until the stream ends.
+    /// Sends renewal requests and dispatches their responses until the stream ends.
     async fn serve(
         &self,
         upstream: &Upstream,
@@ -180,7 +180,8 @@ impl RenewalStream {
         }
     }
 
-    /// Forgets the requests of a lost stream. Leases are not renewed for clients that are gone.
+    /// Marks all renewals as unsent after the stream was lost. Disconnected clients are removed, so their leases are
+    /// not renewed.
     fn reset_waiters(&self) {
         self.waiting.borrow_mut().retain(|_, Waiters { clients, covered }| {
             *covered = 0;

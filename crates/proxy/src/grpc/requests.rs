@@ -15,7 +15,7 @@ const EXEMPT_BYTES: usize = 8 << 10;
 /// The bytes of all partly received messages. It is a static because a process has only one proxy.
 static PARTIAL_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// The messages of one call.
+/// Reads the request messages of one call.
 pub(super) struct RequestReader {
     reader: MessageReader,
     reservation: Reservation,

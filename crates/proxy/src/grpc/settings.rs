@@ -1,4 +1,4 @@
-//! The flags of `grpc-proxy start`, after they were checked.
+//! The validated flags of `grpc-proxy start`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::discovery::Discovery;
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub listen_addr: String,
-    /// A URL that serves only health and metrics, if it is not empty.
+    /// The URL of an extra listener that serves only health and metrics. Empty if there is none.
     pub metrics_addr: String,
     /// The TLS settings for client connections, or None without TLS.
     pub client_tls: Option<TlsInfo>,

@@ -1,4 +1,4 @@
-//! When certificates expire: a server's own, its CAs, and those of its callers.
+//! Tests of expiry tracking for a server's certificate, its CAs and its callers' certificates.
 
 use time::{Duration, OffsetDateTime};
 

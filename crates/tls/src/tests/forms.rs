@@ -6,7 +6,7 @@ use rustls::{ClientConnection, ServerConnection};
 use super::{CertificateDirectory, Issued, authority, params, root, talk, with};
 use crate::Client;
 
-/// Whether two members with this certificate connect, if the URL has this host.
+/// Whether two members that both use the certificate `own` can connect, when the URL contains `host`.
 fn connects(directory: &CertificateDirectory, own: &Issued, host: &'static str) -> bool {
     directory.serve(own);
     let Ok(client) = Client::new(&directory.info(), false) else { return false };

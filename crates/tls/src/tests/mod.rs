@@ -326,7 +326,7 @@ fn a_root_says_how_many_issuers_may_stand_below_it() {
             "{length}"
         );
     }
-    // Of several certificates with one name and key, one is enough.
+    // If several CA certificates share a name and key, it is enough that one of them permits the chain.
     let narrow = limited(0);
     let mut params = authority("root");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));

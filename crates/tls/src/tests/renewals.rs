@@ -1,4 +1,4 @@
-//! Which changed files replace those in use.
+//! Tests of which renewed files are accepted in place of the current ones.
 
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose as Eku};
 use time::{Duration, OffsetDateTime};

@@ -10,7 +10,7 @@ use x509_parser::prelude::FromDer as _;
 
 use super::*;
 
-/// Splits a DER element off.
+/// Splits `der` into its first element and the remaining bytes.
 fn split(der: &[u8]) -> (&[u8], &[u8]) {
     let (rest, _) = Any::from_der(der).unwrap();
     der.split_at(der.len() - rest.len())
@@ -40,7 +40,7 @@ fn version1(of: &Issued, issuer: &KeyPair) -> CertificateDer<'static> {
     sequence([&tbs, split(rest).0, &signature].concat()).into()
 }
 
-/// Connects with this chain, of whatever versions.
+/// Connects with this client certificate chain, which may contain any X.509 version.
 fn show(
     certificates: &CertificateDirectory,
     chain: &[CertificateDer<'static>],

@@ -90,7 +90,7 @@ fn read_extensions(mut fields: Reader<'_>, version: i64) -> Result<&[u8], Malfor
     fields.optional(constructed(3))?.map_or(Ok(&[]), |mut list| list.content(SEQUENCE))
 }
 
-/// A certificate that Go parses.
+/// A fully parsed certificate, validated by Go's parsing rules.
 #[derive(Debug)]
 pub(crate) struct Certificate<'a> {
     pub(crate) fields: Fields<'a>,
@@ -123,12 +123,13 @@ impl<'a> Certificate<'a> {
         }
     }
 
-    /// Whether it may sign certificates as an intermediate CA.
+    /// Whether this certificate may sign others as an intermediate CA.
     pub(crate) const fn is_authority(&self) -> bool {
         self.extensions.is_ca && self.extensions.allows_signing_certificates
     }
 
-    /// Whether it may sign certificates if it is trusted. Versions before 3 cannot mark a CA.
+    /// Whether this certificate may sign others as a trusted root. Versions 1 and 2 always may, because they cannot
+    /// carry the CA flag.
     pub(crate) const fn may_be_root(&self) -> bool {
         self.is_authority() || self.fields.version < 3
     }

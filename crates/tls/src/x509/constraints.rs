@@ -13,7 +13,8 @@ use super::syntax::{self, Mailbox};
 /// Maximum number of name-to-constraint comparisons in one verification. A chain that needs more is rejected.
 pub(crate) const COMPARISONS_MAX: usize = 250_000;
 
-/// `chain` begins with the leaf. The comparisons are subtracted from `budget`.
+/// Checks the name constraints of `chain`, which starts with the leaf. Subtracts the number of comparisons from
+/// `budget`.
 pub(crate) fn check(chain: &[&Certificate<'_>], budget: &mut usize) -> Result<(), Rejection> {
     for (position, issuer) in chain.iter().enumerate() {
         let Some(constraints) = &issuer.extensions.name_constraints else { continue };
@@ -73,7 +74,8 @@ fn is_mailbox_allowed(one: &Mailbox, permitted: &Subtrees<'_>, excluded: &Subtre
         && !excluded.email_domains.iter().any(|base| overlaps(&one.domain, base))
 }
 
-/// A domain includes its subdomains. With a leading dot, it does not include itself. The empty one includes all.
+/// Whether `name` is `base` or one of its subdomains. A `base` with a leading dot matches only subdomains, and an empty
+/// one matches every name.
 fn is_in_domain(name: &str, base: &str) -> bool {
     let Some(start) = name.len().checked_sub(base.len()) else { return false };
     let (prefix, suffix) = name.split_at(start);

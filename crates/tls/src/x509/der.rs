@@ -34,7 +34,7 @@ pub(super) struct Element<'a> {
     pub(super) encoded: &'a [u8],
 }
 
-/// The bytes that have not been read yet.
+/// A cursor over the unread DER bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
@@ -82,7 +82,7 @@ impl<'a> Reader<'a> {
         self.next_is(tag).then(|| self.nested(tag)).transpose()
     }
 
-    /// A boolean whose default is false.
+    /// Reads an optional boolean that defaults to false.
     pub(super) fn flag(&mut self) -> Result<bool, Malformed> {
         match self.optional(BOOLEAN)? {
             None | Some(Reader([0])) => Ok(false),

@@ -27,7 +27,7 @@ pub(crate) const CLIENT_AUTH: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
 pub(crate) struct Extensions<'a> {
     pub(super) has_unhandled_critical: bool,
     pub(super) is_ca: bool,
-    /// The number of intermediate CAs that may follow.
+    /// Maximum number of intermediate CAs below this certificate.
     pub(crate) path_length: Option<u64>,
     pub(super) allows_signing_certificates: bool,
     extended_usages: Vec<&'a [u8]>,
@@ -65,7 +65,7 @@ pub(super) struct Subtrees<'a> {
     pub(super) email_domains: Vec<&'a str>,
     pub(super) mailboxes: Vec<Mailbox>,
     pub(super) uri_domains: Vec<&'a str>,
-    /// Whether the list has another type of name. Go ignores these, unless the extension is critical.
+    /// Whether the list contains name types other than those above. Go ignores them unless the extension is critical.
     has_others: bool,
 }
 
@@ -108,7 +108,8 @@ impl<'a> Extensions<'a> {
         Ok(all)
     }
 
-    /// Whether the certificate has no extended key usage, or this one, or the one for any purpose.
+    /// Whether the extended key usage allows `usage`. It does if it is absent, lists `usage`, or lists
+    /// `anyExtendedKeyUsage`.
     pub(crate) fn allows_usage(&self, usage: &[u8]) -> bool {
         let usages = &self.extended_usages;
         usages.is_empty() || usages.iter().any(|one| *one == usage || *one == ANY_USAGE)
@@ -240,7 +241,7 @@ impl<'a> Subtrees<'a> {
 }
 
 impl Network {
-    /// An address, and a mask of the same length whose ones come first.
+    /// Parses an IP address followed by a netmask of the same length. The mask must be a contiguous prefix.
     fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
         require(matches!(bytes.len(), 8 | 32))?;
         let (base, mask) = bytes.split_at(bytes.len() / 2);

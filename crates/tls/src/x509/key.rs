@@ -66,7 +66,7 @@ impl<'a> PublicKey<'a> {
         self.algorithm.map(drop)
     }
 
-    /// Whether it is an RSA key that is too large for a TLS handshake, also in Go.
+    /// Whether this is an RSA key that is too large for a TLS handshake, even by Go's rules.
     pub(crate) fn is_oversized(&self) -> bool {
         matches!(
             self.algorithm,
@@ -130,7 +130,7 @@ fn curve_algorithm(
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Identifier<'a> {
     oid: &'a [u8],
-    /// One encoded element, or nothing.
+    /// The encoded parameters element. Empty if there is none.
     parameters: &'a [u8],
 }
 
@@ -142,8 +142,8 @@ impl<'a> Identifier<'a> {
         Ok(Self { oid, parameters })
     }
 
-    /// The usual encoding of this signature algorithm. None for an unknown or insecure one, such as SHA-1. Go ignores
-    /// the parameters of ECDSA and PKCS #1.
+    /// Returns the canonical identifier of this signature algorithm, or None if it is unknown or insecure, such as
+    /// SHA-1. As in Go, the parameters of ECDSA and PKCS #1 are ignored.
     pub(super) fn signature_algorithm(&self) -> Option<AlgorithmIdentifier> {
         match self.oid.split_last()? {
             (10, PKCS1) => pss_algorithm(self.parameters).ok(),

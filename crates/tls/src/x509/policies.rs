@@ -63,7 +63,8 @@ fn allows(policies: &Policies<'_>, policy: &[u8]) -> bool {
     policies.contains(policy) || policies.contains(ANY)
 }
 
-/// `chain` begins with the leaf, and ends below the root, whose policies do not count.
+/// Whether the chain satisfies its policy constraints. `chain` starts with the leaf and excludes the root, whose
+/// policies are ignored.
 pub(crate) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
     let Some((leaf, issuers)) = chain.split_first() else { return true };
     let mut expected = Policies::from([ANY]);

@@ -1,6 +1,6 @@
 //! Why a certificate or a chain is rejected. The texts are Go's where Go has the same error.
 
-/// An encoding that Go does not parse.
+/// The error for an encoding that Go's parser rejects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Malformed;
 
@@ -45,7 +45,7 @@ pub(crate) enum Rejection {
     OnlyInGo(OnlyInGo),
 }
 
-/// What Go accepts and etched rejects on purpose.
+/// Certificate properties that Go accepts but etched deliberately rejects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OnlyInGo {
     #[error("the RSA key has {bits} bits, and needs 2048 to 8192")]

@@ -14,9 +14,9 @@ pub(super) fn is_domain(name: &str) -> bool {
 /// An e-mail address of RFC 2821, in a form that can be compared.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Mailbox {
-    /// Without quotes and escapes.
+    /// The local part, with quotes and escapes removed.
     local: String,
-    /// In lower case.
+    /// The domain, in lower case.
     pub(super) domain: String,
 }
 

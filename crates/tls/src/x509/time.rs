@@ -34,7 +34,7 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<i64, Malformed> {
     Ok(local.assume_utc().unix_timestamp() - offset(text)?)
 }
 
-/// Seconds ahead of UTC. An offset of zero must be written as `Z`.
+/// Parses a time zone offset, in seconds ahead of UTC. An offset of zero must be written as `Z`.
 fn offset(text: &[u8]) -> Result<i64, Malformed> {
     let (sign, mut digits) = match text {
         b"Z" => return Ok(0),

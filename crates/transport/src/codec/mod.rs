@@ -36,13 +36,14 @@ const LENGTH_BYTES: usize = 8;
 /// An error after which the stream cannot be decoded any further.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// A message above the limit of its stream.
+    /// A message exceeds the stream's size limit.
     #[error("rafthttp: error limit exceeded")]
     TooLarge,
     /// More entries than [`ENTRIES_MAX`].
     #[error("more than {ENTRIES_MAX} entries in one message")]
     TooManyEntries,
-    /// A message with nested messages. Raft uses those only locally, for its storage.
+    /// A message contains nested messages. Raft uses these only between a node and its local storage, never between
+    /// members.
     #[error("a message that no member sends to another")]
     Local,
     /// An append whose entry indexes would overflow.
@@ -59,7 +60,7 @@ pub enum DecodeError {
 /// One of the two streams to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StreamType {
-    /// Appends.
+    /// The stream for `MsgApp` messages.
     MsgApp,
     /// All other messages, and appends while the `MsgApp` stream is down.
     Message,

@@ -1,7 +1,7 @@
-//! etcd's format "msgappv2" for appends: an append that continues the last one contains only the new entries.
+//! etcd's "msgappv2" format, a compact encoding for consecutive `MsgApp` messages.
 //!
-//! Both sides remember the term of the last whole message and the index of its last entry. An append that continues
-//! there in the same term is sent as its entries and its commit index alone.
+//! Both sides track the current term and the index of the last entry sent. If an append continues from that index in
+//! the same term, only its entries and its commit index are sent.
 
 use bytes::{BufMut as _, BytesMut};
 use etched_proto::raftpb::{Entry, Message, MessageType};
@@ -16,7 +16,7 @@ const LINK_HEARTBEAT: u8 = 0;
 const APP_ENTRIES: u8 = 1;
 const APP: u8 = 2;
 
-/// Where the next append continues.
+/// The term and log index from which the next append is expected to continue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Position {
     term: u64,
@@ -40,7 +40,7 @@ impl Position {
     }
 }
 
-/// The sender's half.
+/// Encodes messages in the msgappv2 format.
 #[derive(Debug, Default)]
 pub(crate) struct MsgAppEncoder {
     position: Position,
@@ -66,7 +66,7 @@ impl MsgAppEncoder {
     }
 }
 
-/// The receiver's half.
+/// Decodes messages in the msgappv2 format.
 #[derive(Debug)]
 pub(crate) struct MsgAppDecoder {
     local: u64,
@@ -91,7 +91,7 @@ enum State {
 struct Entries {
     /// The number of entries that are not read yet.
     left: u64,
-    /// The size limit for the remaining entries.
+    /// Remaining byte budget for the entries of this append.
     bytes_left: u64,
     /// The length of the partly received entry.
     length: Option<usize>,

@@ -1,4 +1,4 @@
-//! The socket options of Linux for retransmissions.
+//! Linux socket options for tuning and observing TCP retransmissions.
 #![allow(unsafe_code, reason = "no library that is used here offers TCP_INFO or TCP_RTO_MIN_US")]
 
 use std::ffi::c_int;
@@ -13,14 +13,14 @@ const TCPI_OPT_SACK: u8 = 2;
 /// The minimum retransmission timeout, to which TCP adds the round-trip time. Linux defaults to 200 ms.
 const RTO_MIN_MICROS: c_int = 20_000;
 
-/// Makes TCP repeat a lost segment sooner. A socket that refuses an option still works.
+/// Makes TCP retransmit lost segments sooner. Errors are ignored, because the socket works without these options.
 ///
-/// Call it before the handshake, because the timeout of an open connection shrinks slowly. Accepted sockets inherit the
-/// options of their listener.
+/// Call this before the TCP handshake, because the timeout of an open connection shrinks only slowly. Accepted sockets
+/// inherit the options of their listener.
 pub fn shorten_retransmission_timeouts(socket: BorrowedFd<'_>) {
     // While fewer than four segments are in flight, the first six timeouts do not double.
     set(socket, TCP_THIN_LINEAR_TIMEOUTS, 1);
-    // The operator may have chosen a shorter time for the machine.
+    // Keep the current value if the operator has configured a shorter minimum system-wide.
     let mut micros: c_int = 0;
     // SAFETY: Every bit pattern is a valid integer.
     unsafe { get(socket, TCP_RTO_MIN_US, &mut micros) };

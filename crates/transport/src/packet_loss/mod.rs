@@ -25,7 +25,8 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 #[cfg(not(target_os = "linux"))]
 pub const fn shorten_retransmission_timeouts(_: BorrowedFd<'_>) {}
 
-/// Adds the segments of one connection to the metrics of its peer. It keeps the socket open.
+/// Adds one connection's sent and lost TCP segments to its peer's metrics. Holds a duplicate descriptor, which keeps
+/// the socket open.
 #[derive(Clone)]
 pub(crate) struct SegmentCounter {
     socket: Arc<OwnedFd>,
@@ -62,8 +63,8 @@ const fn sent_and_lost_segments(_: BorrowedFd<'_>) -> Option<(u32, u32)> {
     None
 }
 
-/// Raises `counted` to the kernel's count, and returns the difference. That count wraps around, and it falls when a
-/// retransmission turns out to be needless.
+/// Advances `counted` to the kernel's `count`, and returns the increase. The kernel's count wraps around, and decreases
+/// when a retransmission turns out to be spurious.
 fn advance(counted: &mut u32, count: u32) -> usize {
     let growth = count.wrapping_sub(*counted).cast_signed().max(0).cast_unsigned();
     *counted = counted.wrapping_add(growth);

@@ -18,7 +18,7 @@ async fn accept_stream(listener: &TcpListener) -> (TcpStream, bool) {
     }
 }
 
-/// Plays a peer of `member`, until both streams have been open for long enough to count as working.
+/// Acts as a peer of `member`, and returns once both streams have been open long enough to count as working.
 async fn working_peer(member: &Member) -> (TcpListener, Vec<TcpStream>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     member.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]);
@@ -28,7 +28,7 @@ async fn working_peer(member: &Member) -> (TcpListener, Vec<TcpStream>) {
         stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
         streams.push(stream);
     }
-    // The age of the streams is the input of this test.
+    // This sleep is deliberate: the test needs streams that have been open for this long.
     tokio::time::sleep(RETRY_INTERVAL).await;
     (listener, streams)
 }

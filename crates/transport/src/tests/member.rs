@@ -40,7 +40,7 @@ pub(crate) enum Event {
         whole: bool,
         rows: bool,
     },
-    /// A request was answered.
+    /// The member responded to a request for this path with this status.
     Answered(String, u16),
 }
 
@@ -123,7 +123,7 @@ impl Raft for Fake {
     }
 }
 
-/// A member with an address.
+/// A test member that listens on a local address.
 pub(crate) struct Member {
     pub(crate) id: u64,
     pub(crate) transport: Arc<Transport>,
@@ -259,7 +259,7 @@ async fn accept(
     }
 }
 
-/// Members that know each other, with all streams open.
+/// Starts `N` members that are peers of each other, and waits until all streams are open.
 pub(crate) async fn cluster<const N: usize>() -> [Member; N] {
     let mut members = Vec::new();
     for id in 1..=N as u64 {
@@ -285,7 +285,7 @@ pub(crate) fn message(kind: MessageType, from: u64, to: u64) -> Message {
     }
 }
 
-/// An append of one entry behind `index`.
+/// Builds a `MsgApp` with one entry that follows `index`.
 pub(crate) fn append(from: u64, to: u64, index: u64, data: impl Into<Bytes>) -> Message {
     let entry =
         Entry { term: Some(3), index: Some(index + 1), data: Some(data.into()), r#type: None };

@@ -98,7 +98,7 @@ async fn what_the_receiver_does_not_take_is_not_made() {
     let mut one = Member::start(1).await;
     let deaf = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     one.transport.add_peer(2, &[format!("http://{}", deaf.local_addr().unwrap())]);
-    // Far more than the sockets between them hold.
+    // The snapshot is far larger than the socket buffers.
     let (database, made) = source(16 << 10);
     one.transport.send_snapshot(snapshot(1, 2, 77), database);
     let mut seen = 0;

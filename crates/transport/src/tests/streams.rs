@@ -100,7 +100,7 @@ async fn a_member_that_is_not_known_yet_is_answered() {
     let response = message(MessageType::MsgAppResp, 1, 2);
     one.transport.send([response.clone()]);
     assert_eq!(two.message().await, response);
-    // When it becomes a peer it gets its streams.
+    // Once it is added as a peer, its stream requests succeed.
     one.add(&two);
     one.asked_by([2]).await;
 }

@@ -23,17 +23,18 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAM_WINDOW: u32 = 1 << 20;
 /// The connection window, set to the protocol's maximum. With a smaller window, slow clients would block all others.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// h2's budget for small queued frames. Only the windows limit them, so that a busy watch cannot close the connection.
+/// h2's budget for small queued frames. It is effectively unlimited, so that h2 never closes the connection because of
+/// a busy watch. Flow control still bounds the queue.
 const FRAMES_BUDGET: usize = usize::MAX >> 1;
 /// Maximum number of reset streams that are remembered because they may still receive frames.
 const RESET_STREAMS_MAX: usize = 100_000;
 /// The minimum ping interval of gRPC clients.
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
-/// Pings to the servers.
+/// Settings for keepalive pings to the servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeepAlive {
-    /// Zero for no pings.
+    /// The time between pings. Zero disables them.
     pub interval: Duration,
     pub timeout: Duration,
     /// Whether to ping even while no call is open.
@@ -54,7 +55,7 @@ pub(super) struct OpenCalls {
     ready: Arc<Notify>,
 }
 
-/// Counts a call as long as it is open.
+/// Counts a call as open until this guard is dropped.
 pub(in crate::grpc) struct OpenCallGuard(pub(super) Arc<OpenCalls>);
 
 impl OpenCallGuard {
@@ -77,7 +78,7 @@ impl Connection {
         self.calls.open.load(Ordering::Relaxed) < self.requests.current_max_send_streams()
     }
 
-    /// Counts the call until it ends.
+    /// Returns the handle for sending a request, and a guard that counts the call as open.
     pub(super) fn start_call(self) -> (SendRequest<Bytes>, OpenCallGuard) {
         (self.requests, OpenCallGuard::new(&self.calls))
     }
@@ -140,7 +141,7 @@ pub(super) async fn open(
     Ok((Connection { requests, calls }, serving))
 }
 
-/// Ends when the server has not answered a ping in time.
+/// Pings the server periodically, and returns when a ping times out.
 async fn run_keepalive(mut pings: PingPong, keep_alive: KeepAlive, is_busy: impl Fn() -> bool) {
     if keep_alive.interval.is_zero() {
         return pending().await;
@@ -152,7 +153,7 @@ async fn run_keepalive(mut pings: PingPong, keep_alive: KeepAlive, is_busy: impl
         }
         match timeout(keep_alive.timeout, pings.ping(Ping::opaque())).await {
             Ok(Ok(_)) => {}
-            // The connection reports its own end.
+            // The connection has failed. The connection's future reports that, so this one stays pending.
             Ok(Err(_)) => return pending().await,
             Err(_) => return,
         }

@@ -22,14 +22,14 @@ pub(in crate::grpc) struct BidiStream {
     state: ResponseState,
     decoder: MessageDecoder,
     pub(super) call: OpenCallGuard,
-    /// Changes periodically, and at the first probe that finds no leader.
+    /// Signals that the stream should request progress. It fires periodically, and when a probe first finds no leader.
     pub(in crate::grpc) refresh_due: watch::Receiver<()>,
-    /// Changes when this member has no leader but another endpoint has one.
+    /// Signals that this stream's member has no leader while another endpoint has one.
     failover: watch::Receiver<()>,
 }
 
 enum ResponseState {
-    /// The response headers arrive with the first message.
+    /// Waiting for the response headers, which arrive with the first message.
     AwaitingHeaders(ResponseFuture),
     Streaming(UpstreamResponse),
 }
@@ -60,7 +60,7 @@ impl BidiStream {
         }
     }
 
-    /// Whether the response has begun, and has this header.
+    /// Whether the response headers have arrived and contain `name`.
     pub(in crate::grpc) fn has_response_header(&self, name: &str) -> bool {
         matches!(&self.state, ResponseState::Streaming(response) if response.headers.contains_key(name))
     }

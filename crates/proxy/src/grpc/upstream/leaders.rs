@@ -27,7 +27,7 @@ const FAILOVER_THRESHOLD: u32 = 2;
 /// failover.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Probes the endpoints until the proxy ends. With a single endpoint there is no choice, and no probe.
+/// Probes the endpoints until the proxy exits. A single endpoint is not probed, because there is no alternative to it.
 pub(super) async fn monitor(upstream: Weak<Upstream>) {
     let mut refreshed = Instant::now();
     loop {
@@ -60,11 +60,12 @@ pub(super) async fn monitor(upstream: Weak<Upstream>) {
     }
 }
 
-/// Returns whether the endpoint has shown that it has a leader.
+/// Probes an endpoint and records the result. Returns true if the endpoint confirmed that it has a leader.
 async fn probe(link: Rc<EndpointPool>) -> bool {
     let has_leader = match CallSlot::try_acquire(&link) {
         Some(slot) => timeout(TIMEOUT, has_leader(slot)).await.unwrap_or(Some(false)),
-        // Streams remain on a retired connection, and the member accepts no new connection.
+        // Streams are still open on a retired connection, but no new connection can be made. Count this as a failed
+        // probe.
         None if !link.is_connected() && !link.failover.is_closed() => Some(false),
         None => None,
     };
@@ -85,19 +86,19 @@ async fn probe(link: Rc<EndpointPool>) -> bool {
     has_leader
 }
 
-/// None if the connection is lost.
+/// Sends one probe, and returns whether the member has a leader. Returns None if the connection is lost.
 async fn has_leader(mut slot: CallSlot) -> Option<bool> {
     let mut headers = default_headers();
     headers.insert("hasleader", HeaderValue::from_static("true"));
     headers.insert(etched_net::grpc::FITNESS_PROBE, HeaderValue::from_static("true"));
     let (response, mut body) = slot.send_headers(PATH, &headers).await.ok()?;
-    // A server that has refused the call already does not read the message.
+    // Sending may fail if the server has already rejected the call.
     let _ = body.send_data(with_prefix(&[]), true);
     let mut received = UpstreamResponse::new(response.await.ok()?, None);
     if let Some(status) = received.trailers_only_status() {
         return Some(![NO_LEADER, LEARNER].contains(&status.message()));
     }
-    // The server would count a response that is not read as a cancelled call.
+    // Read the response to the end, or the server would count the call as cancelled.
     while let Some(Ok(_)) = std::future::poll_fn(|context| received.poll_data(context)).await {}
     Some(true)
 }

@@ -68,7 +68,7 @@ impl EndpointPool {
         found
     }
 
-    /// Opens no more calls on the connection that `calls` belongs to.
+    /// Removes the connection that owns `calls` from the pool, so that it gets no new calls.
     pub(super) fn retire(&self, calls: &Arc<OpenCalls>) {
         let is_other = |connection: &Connection| !Arc::ptr_eq(&connection.calls, calls);
         self.connections.borrow_mut().retain(is_other);
@@ -124,7 +124,7 @@ impl EndpointPool {
         }
     }
 
-    /// The head of a request for this endpoint.
+    /// Builds a POST request for `path` on this endpoint, without headers or a body.
     pub(super) fn request(&self, path: &str) -> Result<Request<()>, Status> {
         let scheme = if self.endpoint.secure { "https" } else { "http" };
         let uri = Uri::builder().scheme(scheme).authority(&*self.endpoint.authority);

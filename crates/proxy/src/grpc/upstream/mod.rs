@@ -37,7 +37,7 @@ pub(super) use duplex::{BidiStream, StreamEnd};
 use link::EndpointPool;
 pub(super) use received::UpstreamResponse;
 
-/// How the servers are reached.
+/// Settings for connecting to the servers.
 pub(super) struct DialOptions {
     pub(super) tls: etched_tls::Client,
     /// Whether endpoints without a scheme use TLS.
@@ -103,7 +103,7 @@ impl Upstream {
         }
     }
 
-    /// Closes the former endpoints that have no streams, and returns the others.
+    /// Closes the removed endpoints that have no open streams, and returns those that are still draining.
     fn prune_draining(&self) -> Vec<Rc<EndpointPool>> {
         let mut draining = self.draining.borrow_mut();
         for link in draining.extract_if(.., |link| link.failover.is_closed()) {
@@ -116,7 +116,7 @@ impl Upstream {
         self.links.borrow().iter().map(|link| link.address.clone()).collect()
     }
 
-    /// The address of the next endpoint in turn.
+    /// Returns the address of the next endpoint in round-robin order.
     pub(super) fn next_endpoint(&self) -> Option<String> {
         let (links, round_robin) = (self.links.borrow(), self.next_index());
         Some(links.get(round_robin % links.len().max(1))?.address.clone())
@@ -150,21 +150,22 @@ impl Upstream {
                 .filter(|link| !needs_leader || link.failed_probes.get() == 0)
                 .find_map(CallSlot::try_acquire)
         };
-        // If an endpoint with a leader merely has no free stream, it will soon have another connection.
+        // Insist on an endpoint with a leader even if it has no free stream, because its pool will soon open another
+        // connection.
         let is_usable =
             |link: &Rc<EndpointPool>| link.failed_probes.get() == 0 && link.is_connected();
         find(links.iter().any(is_usable))
     }
 
-    /// Opens no more calls on the connection of this stream, because its server does not respond.
+    /// Stops new calls from using this stream's connection. Called when the server does not respond.
     pub(super) fn retire_connection(&self, stream: &BidiStream) {
         self.links.borrow().iter().for_each(|link| link.retire(&stream.call.0));
     }
 
-    /// Sends one message, and waits for the beginning of the response. `frame` has the message with its prefix.
+    /// Sends a request with one message, and waits for the response headers. `frame` is the length-prefixed message.
     ///
     /// # Errors
-    /// The message is malformed, or the connection was lost after the server may have seen it.
+    /// The message is malformed, or the connection was lost after the server may have received it.
     pub(super) async fn call(
         &self,
         path: &str,
@@ -179,7 +180,7 @@ impl Upstream {
                 Err(CallError::MaybeProcessed(status)) if !is_read_only(path) => {
                     return Err(status);
                 }
-                // A server may refuse calls for a moment.
+                // Pause before retrying, because a server may keep rejecting calls for a short time.
                 Err(_) => sleep(Duration::from_millis(1)).await,
             }
         }

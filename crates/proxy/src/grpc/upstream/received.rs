@@ -19,9 +19,9 @@ pub(in crate::grpc) struct UpstreamResponse {
     pub(in crate::grpc) headers: HeaderMap,
     status: StatusCode,
     stream: RecvStream,
-    /// The connection was lost: the server did not end the call.
+    /// Whether the call ended because the connection was lost, and not with a status from the server.
     is_lost: bool,
-    /// None if the owner of this response holds the guard.
+    /// Counts the call as open. None if the owner of this response holds the guard instead.
     _call: Option<OpenCallGuard>,
 }
 

@@ -52,7 +52,7 @@ pub(super) struct Client {
     detached_tx: mpsc::UnboundedSender<i64>,
     progress: Option<Rc<PendingProgress>>,
     generation: Rc<Cell<u64>>,
-    /// The header with the newest revision on the dedicated stream.
+    /// The response header with the highest revision seen on the dedicated stream.
     last: ResponseHeader,
 }
 
@@ -65,7 +65,8 @@ enum Step {
 
 impl Client {
     pub(super) fn new(hub: Rc<Hub>, mut headers: HeaderMap, outlet: ResponseSender) -> Self {
-        // The client ends its stream itself. Other streams are for several clients.
+        // Do not forward the timeout. The client enforces its own deadline, and other upstream streams are shared by
+        // several clients.
         headers.remove("grpc-timeout");
         let (returns, returning) = mpsc::unbounded_channel();
         let rights = StreamKey::from_headers(&headers);
@@ -207,7 +208,8 @@ impl Client {
         self.outlet.push(&[], &response.encode_to_vec().into());
     }
 
-    /// Creates a watch for this watcher alone. Unless the client awaits the response, it resumes after the last sent event.
+    /// Creates a dedicated watch for a watcher. `is_awaited` means that the client is waiting for the create response.
+    /// Otherwise the watch resumes after the last event that was sent.
     async fn create(&mut self, id: i64, is_awaited: bool) -> Result<(), Status> {
         let Some(watcher) = self.watchers.get(&id).cloned() else { return Ok(()) };
         self.generation.set(self.generation.get() + 1);
@@ -288,7 +290,7 @@ impl Client {
             return Ok(());
         }
         let fragments = own_stream.fragments.remove(&response.watch_id).unwrap_or_default();
-        // Without a watcher, the watch was cancelled because the watcher has joined its group.
+        // An unknown id belongs to a dedicated watch that was cancelled when its watcher joined a group.
         let Some(&id) = own_stream.ids.get(&response.watch_id) else { return Ok(()) };
         if response.canceled {
             own_stream.ids.remove(&response.watch_id);
@@ -368,7 +370,7 @@ impl Client {
         Ok(())
     }
 
-    /// Lets a watcher join its group, and then cancels its own watch.
+    /// Tries to move a watcher to its group's shared watch. If that succeeds, cancels the watcher's dedicated watch.
     fn try_coalesce(&mut self, watcher: &Rc<Watcher>) {
         let EventSource::Own(watch_id) = watcher.source.get() else { return };
         self.hub.try_coalesce(watcher, &self.rights);

@@ -45,7 +45,7 @@ pub(super) enum EventSource {
     Own(i64),
     /// The shared stream of its group.
     Shared,
-    /// None: the watcher was cancelled.
+    /// The watcher was cancelled, and receives no more events.
     Cancelled,
 }
 
@@ -55,10 +55,10 @@ pub(super) struct Watcher {
     pub(super) id: i64,
     pub(super) request: WatchCreateRequest,
     pub(super) source: Cell<EventSource>,
-    /// The client has all events before this revision.
+    /// The client has been sent all events before this revision.
     pub(super) next_revision: Cell<i64>,
     pub(super) outlet: ResponseSender,
-    /// None for a watcher that does not share, because it wants large responses in fragments.
+    /// The watcher's group. None if the watcher requested fragmented responses, because such watches are not shared.
     pub(super) group: Option<Rc<Group>>,
     /// Tells the client's task that this watcher needs a dedicated watch.
     pub(super) detached_tx: mpsc::UnboundedSender<i64>,
@@ -82,7 +82,7 @@ pub(super) struct Group {
     next_revision: Cell<i64>,
     /// Like `next_revision`, but also advances when there are no events.
     reached: Cell<i64>,
-    /// May contain watchers that have left.
+    /// The watchers that use the shared watch. Watchers that have left are removed lazily.
     members: RefCell<Vec<Rc<Watcher>>>,
     shared_count: Cell<usize>,
     unshared_count: Cell<usize>,
@@ -161,7 +161,7 @@ impl Group {
         self.members.borrow_mut().push(Rc::clone(watcher));
     }
 
-    /// Detaches a watcher from the group. Its own watch resumes after the last event that its client has.
+    /// Detaches a watcher from the group. Its dedicated watch will resume after the last event sent to its client.
     fn detach(&self, watcher: &Watcher) {
         watcher.source.set(EventSource::Own(0));
         watcher.generation.set(watcher.generation.get() + 1);
@@ -268,7 +268,7 @@ impl Group {
             // never go back.
             if is_asked && member.next_revision.get() <= response.revision() + 1 {
                 encode_watch_id(member.id, &mut field);
-                // A client with a full outlet learns the revision from its queued events.
+                // If the client's queue is full, skip the notification. The queued events tell the client the revision.
                 count += usize::from(member.outlet.try_push(&field, &response.rest));
             }
         }

@@ -18,16 +18,16 @@ use crate::grpc::upstream::Upstream;
 /// watches.
 const LOGINS_MAX: usize = 16_384;
 
-/// All groups.
+/// The registry of all watcher groups.
 pub(in crate::grpc) struct Hub {
     pub(super) upstream: Rc<Upstream>,
     pub(super) namespace: Arc<Namespace>,
     /// Maximum size of a server's response.
     pub(super) response_bytes_max: usize,
-    /// A group stays here for as long as it has a watcher.
+    /// The groups that have at least one watcher.
     groups: RefCell<HashMap<GroupKey, GroupEntry>>,
     shared_streams: Rc<SharedStreams>,
-    /// The names of users by their tokens.
+    /// Maps auth tokens to user names.
     logins: RefCell<HashMap<Vec<u8>, String>>,
 }
 
@@ -69,7 +69,8 @@ impl Hub {
         name.map_or_else(|| User::Token(token.clone()), User::Named)
     }
 
-    /// The group for a new watcher.
+    /// Returns the group for a new watcher, creating it if necessary. Returns None if the watcher requests fragmented
+    /// responses.
     pub(super) fn group(
         &self,
         request: &WatchCreateRequest,

@@ -28,9 +28,10 @@ pub(super) struct OwnStream {
     pub(super) created_revision: i64,
     /// Whether the client is waiting for a progress response for these watchers.
     pub(super) is_progress_pending: bool,
-    /// Progress requests without a response. Some never get one.
+    /// Number of unanswered progress requests. The server never responds to some of them.
     progress_in_flight: usize,
-    /// How many of them were sent before the last watch was created. Their responses do not cover that watch.
+    /// Number of in-flight progress requests that were sent before the latest watch was created. Their responses do not
+    /// cover that watch.
     outdated: usize,
 }
 

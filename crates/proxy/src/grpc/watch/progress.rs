@@ -47,7 +47,7 @@ impl PendingProgress {
         }
     }
 
-    /// Whether the client still waits, and the streams have to be asked again.
+    /// Whether the request is still pending but a watcher was added or moved, so that progress must be requested again.
     pub(super) fn is_stale(&self) -> bool {
         self.remaining.get() > 0 && self.generation.get() != self.start_generation
     }

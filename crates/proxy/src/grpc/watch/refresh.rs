@@ -16,7 +16,7 @@ use crate::grpc::upstream::{BidiStream, Upstream};
 /// The proxy's own progress requests on one stream.
 pub(super) struct Refresh {
     refresh_due: watch::Receiver<()>,
-    /// The last request has no response yet, and may never get one.
+    /// Whether the latest request is still unanswered. The server may never respond to it.
     is_requested: bool,
 }
 
@@ -32,7 +32,7 @@ impl Refresh {
         }
     }
 
-    /// Returns whether a request was sent.
+    /// Sends a progress request if the server guarantees ordered progress responses. Returns whether it did.
     pub(super) fn request(&mut self, stream: &mut BidiStream) -> bool {
         self.is_requested = stream.has_response_header(ORDERED_PROGRESS);
         if self.is_requested {

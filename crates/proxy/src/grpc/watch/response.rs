@@ -34,7 +34,7 @@ pub(super) struct Response {
     pub(super) header: Bytes,
     pub(super) created: bool,
     pub(super) canceled: bool,
-    /// More events of the same revisions follow.
+    /// Whether this is a fragment, so that more events of the same response follow.
     pub(super) fragment: bool,
     /// Revisions of the first and the last event.
     pub(super) events: Option<(i64, i64)>,
@@ -113,7 +113,7 @@ impl Response {
         self.events.is_none() && !self.created && !self.canceled
     }
 
-    /// The same response without the events before a revision.
+    /// Returns the encoded response without the events before `revision`.
     pub(super) fn since(&self, revision: i64) -> Bytes {
         let Ok(mut whole) = WatchResponse::decode(self.rest.clone()) else { return Bytes::new() };
         let revision_of = |kv: &etched_proto::mvccpb::KeyValue| kv.mod_revision;
@@ -122,7 +122,7 @@ impl Response {
     }
 }
 
-/// The message without some of its bytes.
+/// Returns a copy of `message` without the byte range `part`.
 fn without(message: &Bytes, part: Range<usize>) -> Bytes {
     let mut rest = BytesMut::with_capacity(message.len() - part.len());
     rest.extend_from_slice(&message[..part.start]);
@@ -139,7 +139,7 @@ pub(super) fn encode_watch_id(watch_id: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// The revision of an event.
+/// Returns the `mod_revision` of an encoded event.
 fn revision(event: Bytes) -> Option<i64> {
     let kv = field(event, KV, WireType::LengthDelimited, take_body)?.ok()?;
     Some(field(kv, MOD_REVISION, WireType::Varint, |from| decode_varint(from).ok())?? as i64)

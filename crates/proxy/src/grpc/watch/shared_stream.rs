@@ -24,10 +24,10 @@ use crate::grpc::namespace::Namespace;
 use crate::grpc::stream_key::StreamKey;
 use crate::grpc::upstream::{BidiStream, Upstream};
 
-/// After a response for at least this many clients, the task yields so that they can send it.
+/// After delivering a response to at least this many clients, the task yields so that their connections can send it.
 const YIELD_THRESHOLD: usize = 16;
 
-/// The open shared streams, and what their tasks need.
+/// The open shared streams, and the state that their tasks use.
 pub(super) struct SharedStreams {
     upstream: Rc<Upstream>,
     metrics: Arc<Metrics>,
@@ -80,7 +80,8 @@ impl SharedStream {
         shared_stream
     }
 
-    // Sending fails if the task has ended. The group is then about to dissolve, or needs nothing more.
+    // In these methods, sending fails only if the stream's task has ended. A group that was starting must then
+    // dissolve, and the other requests no longer matter.
 
     pub(super) fn start(&self, group: &Rc<Group>) {
         if self.pending.send(PendingRequest::Start(Rc::clone(group))).is_err() {
@@ -136,7 +137,7 @@ async fn run(
             request = pending.recv() => match request {
                 Some(request) => {
                     watches.on_request(request);
-                    // The last group has gone: the stream is not needed.
+                    // Close the stream once its last group has stopped.
                     if watches.groups.is_empty() { break } else { continue }
                 }
                 None => break,
@@ -156,7 +157,7 @@ async fn run(
             yield_now().await;
         }
     }
-    // New groups get a new stream.
+    // Unregister this stream, so that later groups open a new one.
     streams.open.borrow_mut().remove(&rights);
     watches.dissolve(pending).await;
 }

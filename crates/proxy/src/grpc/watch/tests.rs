@@ -25,7 +25,7 @@ fn outlet() -> (ResponseSender, ResponseReceiver) {
     )
 }
 
-/// A watcher that has all events before `next`.
+/// Creates a watcher that has received all events before revision `next`.
 fn watcher(id: i64, next: i64, source: EventSource, outlet: &ResponseSender) -> Rc<Watcher> {
     Rc::new(Watcher {
         id,
