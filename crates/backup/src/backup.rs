@@ -1,4 +1,4 @@
-//! Opens a backup, and finds the revision of a time.
+//! Opens a backup and maps timestamps to revisions.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,10 +15,10 @@ use crate::repository::Repository;
 use crate::snapshot::{base_name, part_names};
 use crate::timeline::Timeline;
 
-/// A running backup sees a change of users or roles within this time.
+/// Maximum time that a running backup takes to detect a change to users or roles.
 const AUTH_DELAY_MAX: Millis = 35_000;
 
-/// A backup, as its repository listed it when it was opened.
+/// The contents of a backup's repository, as listed when it was opened.
 #[derive(Debug, Clone)]
 pub struct Backup {
     repository: Repository,
@@ -39,7 +39,7 @@ pub struct PointInTime {
     pub revision: i64,
     /// The backup was not running between these two times, so the cluster may have had a higher revision.
     pub pause: Option<(Millis, Millis)>,
-    /// The writer's clock was set back, so it passed this range of time twice.
+    /// A time range that occurred twice because the writer's clock was set back.
     pub clock_overlap: Option<(Millis, Millis)>,
 }
 
@@ -328,7 +328,7 @@ impl Backup {
         Ok(later.map_or(piece.end, |change| change.revision).main - 1)
     }
 
-    /// The changes of some keys in these revisions, all of which must be in pieces.
+    /// Returns a reader for the changes to `keys` in `revisions`. Pieces must cover all of these revisions.
     ///
     /// # Errors
     /// [`Error::NoRevision`].

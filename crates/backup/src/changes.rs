@@ -19,7 +19,7 @@ use crate::timeline::Timeline;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {
     start: Bytes,
-    /// The first key after the range; None for all keys from `start` on.
+    /// The exclusive end of the range, or `None` if it is unbounded.
     end: Option<Bytes>,
 }
 
@@ -37,12 +37,12 @@ impl KeyRange {
         Self { start: Bytes::copy_from_slice(prefix), end }
     }
 
-    /// The first key that a request can name.
+    /// Returns the `key` field for a range request.
     pub(crate) fn range_start(&self) -> Bytes {
         prefix_start(&self.start)
     }
 
-    /// The end of the range in a request, where one zero byte means all later keys.
+    /// Returns the `range_end` field for a range request, where a single zero byte means unbounded.
     pub(crate) fn range_end(&self) -> Bytes {
         self.end.clone().unwrap_or(UNBOUNDED)
     }
@@ -57,13 +57,13 @@ impl KeyRange {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Change {
     pub revision: Revision,
-    /// When the backup saw the change; a snapshot's time for those that are only in its history.
+    /// When the backup received the change. Changes read from a snapshot carry the snapshot's time.
     pub time: Millis,
     pub event: Event,
 }
 
 impl Change {
-    /// The key with its new value; None if it was deleted.
+    /// Returns the new key-value pair, or `None` for a deletion.
     pub fn into_value(self) -> Option<KeyValue> {
         let exists = self.event.r#type() == EventType::Put;
         self.event.kv.filter(|_| exists)
@@ -160,10 +160,10 @@ pub(crate) async fn read(
     Ok(PieceChanges { changes, leases, floors })
 }
 
-/// Gives each event of a piece its position.
+/// Assigns each event of a piece its main and sub revision.
 ///
 /// # Errors
-/// The reason why the events do not fit the name of the piece.
+/// Returns a description of the mismatch if the events disagree with the revision range in the piece's name.
 pub(crate) fn assign_revisions(piece: Piece, batches: Vec<Batch>) -> Result<Vec<Change>, String> {
     let mut changes = Vec::new();
     let mut next = piece.start;

@@ -20,7 +20,8 @@ use crate::repository::Repository;
 use crate::snapshot::{base_name, fetch_snapshot, part_names, parts_directory};
 use crate::timeline::Timeline;
 
-/// A running backup may merge pieces, and `prune` may remove a base, between a list and a read.
+/// Maximum number of attempts. Between listing and reading, a running backup may merge pieces or `prune` may remove a
+/// base.
 const ATTEMPTS: usize = 3;
 
 /// Which objects a check reads. It always reads those that have changed since this process stored or checked them.
@@ -32,27 +33,28 @@ pub enum CheckDepth {
     Contents,
 }
 
-/// The last revision that can be restored.
+/// The result of a successful check, describing the latest restorable revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Health {
     pub timeline: TimelineName,
     pub revision: i64,
-    /// When that revision was still the newest one, by the clock of the writer.
+    /// The last time at which `revision` was known to be current, according to the writer's clock.
     pub until: Millis,
     /// The corruption found in each base that is newer than the one a restore will use.
     pub damaged_bases: Vec<String>,
-    /// Whether users or roles have changed after that base. Then `until` is the time at which the change was seen.
+    /// Whether users or roles changed after the base that a restore will use. If so, `until` is when the change was
+    /// detected.
     pub has_stale_auth: bool,
-    /// Whether such a change would not be seen, because the secret key is missing.
+    /// Whether auth changes could not be checked because the secret key is missing.
     pub has_unchecked_auth: bool,
     /// The base that a restore will use.
     base: Base,
 }
 
-/// Checks the timeline with the present data of the cluster.
+/// Checks the timeline that holds the cluster's current data.
 ///
 /// # Errors
-/// The reason why a restore of the last revision would fail.
+/// Returns the error with which a restore of the latest revision would fail.
 pub async fn health(backup: &Backup, depth: CheckDepth) -> Result<Health, Error> {
     let name = backup.current_timeline(|_| true)?.name;
     let (timeline, mut health) = check(backup.repository(), name, depth, None).await?;
@@ -222,12 +224,12 @@ fn must_read(repository: &Repository, object: &Object, depth: CheckDepth) -> boo
     repository.has_changed(object).unwrap_or(depth == CheckDepth::Contents)
 }
 
-/// The error for a base whose snapshot ends at the revision `held`, before that of its name.
+/// Returns the error for a base whose snapshot ends at revision `held`, earlier than its name claims.
 pub(crate) fn stale_base_error(timeline: TimelineName, base: Base, held: i64) -> Error {
     Error::damaged(&base_name(timeline, base), format!("its snapshot ends at revision {held}"))
 }
 
-/// Checks a base and its parts. Returns the revision that its snapshot has.
+/// Checks a base and its parts, and returns the revision that its snapshot reaches.
 pub(crate) async fn check_base(
     repository: &Repository,
     timeline: TimelineName,

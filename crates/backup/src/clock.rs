@@ -37,7 +37,7 @@ impl ClockStepDetector {
     }
 }
 
-/// The times of the pieces of a timeline, in the order in which they must have been written.
+/// A timeline's pieces in revision order, used to find timestamps that are out of order.
 pub(crate) struct PieceOrder {
     /// In ascending order, each paired with the earliest end time of that piece and all later ones.
     pieces: Vec<(Piece, Millis)>,
@@ -46,7 +46,7 @@ pub(crate) struct PieceOrder {
 impl PieceOrder {
     /// `pieces` are in ascending order.
     pub(crate) fn new(pieces: &[Piece]) -> Self {
-        // While a watch catches up, the time of its pieces stands still.
+        // Skip pieces written while a watch was catching up, since their timestamps do not advance.
         let timed = pieces.iter().filter(|piece| piece.since < piece.until);
         let mut pieces: Vec<_> = timed.map(|piece| (*piece, piece.until)).collect();
         for at in (1..pieces.len()).rev() {
@@ -74,7 +74,7 @@ impl PieceOrder {
     }
 }
 
-/// Two pieces without changes at the same revision have no order.
+/// Whether `later` comes after `piece` in revision order. Two empty pieces at the same revision are unordered.
 fn follows(later: Piece, piece: Piece) -> bool {
     later.start >= piece.end && later.end > piece.start
 }

@@ -19,7 +19,7 @@ impl Difference {
     }
 }
 
-/// Compares two lists of keys, both in the order of the keys. Ends after the first error.
+/// Yields the differences between two iterators that are sorted by key. Stops after the first error.
 pub fn differences<E, O, N>(old: O, new: N) -> impl Iterator<Item = Result<Difference, E>>
 where
     O: Iterator<Item = Result<KeyValue, E>>,
@@ -46,7 +46,7 @@ fn is_same(old: &KeyValue, new: &KeyValue) -> bool {
     old.value == new.value && old.lease == new.lease
 }
 
-/// The next key of either list.
+/// Takes the lowest remaining key from either iterator, with its value on each side.
 fn next<E, O, N>(old: &mut Peekable<O>, new: &mut Peekable<N>) -> Option<Result<Difference, E>>
 where
     O: Iterator<Item = Result<KeyValue, E>>,

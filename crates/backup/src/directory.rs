@@ -35,10 +35,10 @@ pub enum TargetServer {
     Etcd(Release),
 }
 
-/// Makes the data directory. Its directory must exist.
+/// Restores `contents` into the data directory, which must already exist.
 ///
 /// # Errors
-/// [`RestoreError`]. Then the directory is as it was.
+/// [`RestoreError`]. The directory is left unchanged on failure.
 pub(crate) fn make_directory(
     plan: &Restore,
     contents: &dyn RestoreSource,
@@ -91,7 +91,7 @@ fn publish(from: &Path, data_dir: &Path) -> Result<(), RestoreError> {
     })
 }
 
-/// Replaces a store by a database of etcd with the same contents.
+/// Replaces the etched database file with an equivalent bbolt database for etcd.
 fn convert_to_bbolt(paths: &Paths, release: Release) -> Result<(), RestoreError> {
     let store = &paths.store;
     let path = store.with_extension("etcd");
@@ -112,7 +112,7 @@ fn convert_to_bbolt(paths: &Paths, release: Release) -> Result<(), RestoreError>
     RealDisk.sync_dir(directory).map_err(io("sync", directory))
 }
 
-/// The plan of a directory that no server will use.
+/// Returns a restore plan for a scratch directory that no server will run on.
 pub(crate) fn scratch_plan(directory: &Path) -> Restore {
     let name = "default".to_owned();
     Restore {

@@ -15,18 +15,18 @@ use age_core::format::{FileKey, Stanza};
 
 use crate::error::Error;
 
-/// The type of the stanza with a note.
+/// Tag of the `age` header stanza that carries the unencrypted fingerprint.
 const NOTE_STANZA_TAG: &str = "etched-backup";
 /// The beginning of a secret key.
 const SECRET_KEY_PREFIX: &str = "AGE-SECRET-KEY-";
 
-/// The crate `age` encrypts only for recipients with equal labels. Post-quantum keys have this one.
+/// The label of post-quantum keys. The `age` crate requires all recipients to have the same labels.
 const POST_QUANTUM: &str = "postquantum";
 
 type Recipient = Arc<dyn age::Recipient + Send + Sync>;
 type Identity = Arc<dyn age::Identity + Send + Sync>;
 
-/// The keys of a command. The default has none.
+/// The public and secret keys available to a command. The default value has no keys.
 #[derive(Clone, Default)]
 pub struct Encryption {
     /// Includes the public key of `own`.
@@ -106,7 +106,7 @@ impl Encryption {
         !self.identities.is_empty()
     }
 
-    /// `note` stays readable, and may be empty.
+    /// Encrypts `object`. `note` is stored unencrypted in the header, and may be empty.
     pub(crate) fn encrypt(&self, object: &[u8], note: &[u8]) -> io::Result<Vec<u8>> {
         let note = Note { bytes: note, is_post_quantum: self.is_post_quantum };
         let recipients = self.recipients.iter().map(|key| &**key as &dyn age::Recipient);
@@ -171,7 +171,7 @@ impl age::Recipient for Note<'_> {
     }
 }
 
-/// The note of an encrypted object.
+/// Reads the unencrypted note from an encrypted object's header.
 pub(crate) fn read_note(encrypted: &[u8]) -> Option<Vec<u8>> {
     let mut header =
         encrypted.split(|byte| *byte == b'\n').take_while(|line| !line.starts_with(b"---"));

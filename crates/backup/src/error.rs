@@ -95,7 +95,7 @@ pub(crate) fn causes<'e>(
 }
 
 impl Error {
-    /// Whether an object is damaged or missing. Another attempt would not help then.
+    /// Whether an object is corrupt or missing, in which case retrying cannot help.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::Missing { .. })
     }

@@ -17,7 +17,7 @@ use crate::format::Fingerprint;
 
 /// Maximum number of keys that a partial fingerprint covers, starting from the lowest.
 const PARTIAL_KEYS_MAX: usize = 10_000;
-/// The entries are in this many sorted lists. A hash table would need up to three times their memory while it grows.
+/// Number of sorted vectors that hold the entries. A hash table would need up to three times the memory while growing.
 const SHARDS: u64 = if cfg!(test) { 4 } else { 4096 };
 
 /// The hash of a key, and the hash of the key with its value and its revisions.
@@ -39,7 +39,7 @@ pub(crate) struct KeyHashes {
 }
 
 impl KeyHashes {
-    /// Sets the value of a key.
+    /// Inserts or updates a key's hash.
     pub(crate) fn put(&mut self, kv: &KeyValue) {
         let hash = hash(&kv.encode_to_vec());
         if self.lowest.len() < PARTIAL_KEYS_MAX {
@@ -48,7 +48,7 @@ impl KeyHashes {
         self.set(&kv.key, Some(hash));
     }
 
-    /// None removes the key.
+    /// Replaces a key's hash, or removes the key if `hash` is `None`.
     fn set(&mut self, key: &[u8], hash: Option<u128>) {
         let id = self.hasher.hash_one(key);
         self.shards.resize_with(SHARDS as usize, Vec::new);
@@ -80,7 +80,7 @@ impl KeyHashes {
         self.complete.0
     }
 
-    /// Follows a response of a watch. `is_complete` says that its last revision has no more events.
+    /// Applies the events of a watch response. `is_complete` means that no more events follow for the last revision.
     pub(crate) fn apply_events(&mut self, events: &[Event], is_complete: bool) {
         for event in events {
             let Some(kv) = &event.kv else { continue };

@@ -1,10 +1,10 @@
-//! The bytes of an object, and the messages in it.
+//! The binary format of backup objects, and the protobuf messages that they contain.
 //!
 //! ```text
 //! 50 2A 4D 18 | 0C 00 00 00 | "ebk1" | CRC-32C, u32 LE | length of the contents, u32 LE | zstd frame
 //! ```
-//! The first 20 bytes are a skippable frame of zstd, so `zstd -d` can read an object. The CRC covers all bytes after it.
-//! The contents are a protobuf message, or a part of a snapshot. `ebk1` is the version of the format.
+//! The first 20 bytes are a zstd skippable frame, so `zstd -d` can read an object. The CRC covers all bytes after it.
+//! The contents are a protobuf message or a part of a snapshot. `ebk1` is the format version.
 
 use std::io::Read as _;
 
@@ -18,11 +18,11 @@ use prost::Message as _;
 
 /// A skippable frame of 12 bytes, with the version of the format.
 const MAGIC: [u8; 12] = *b"\x50\x2A\x4D\x18\x0C\x00\x00\x00ebk1";
-/// The frame and the fields in it.
+/// Size of the skippable frame, including the CRC and the length.
 const HEADER_BYTES: usize = MAGIC.len() + 8;
 /// Maximum size of an object's contents. A piece is a few megabytes unless it contains a single large event.
 pub(crate) const CONTENT_BYTES_MAX: usize = 1 << 30;
-/// zstd's usual level: an eighth of the time of gzip, and smaller.
+/// zstd's default level, which is eight times as fast as gzip and compresses better.
 const COMPRESSION_LEVEL: i32 = zstd::DEFAULT_COMPRESSION_LEVEL;
 
 /// The contents of a piece.
@@ -30,7 +30,8 @@ const COMPRESSION_LEVEL: i32 = zstd::DEFAULT_COMPRESSION_LEVEL;
 pub(crate) struct PieceContent {
     #[prost(message, repeated, tag = "1")]
     pub(crate) batches: Vec<Batch>,
-    /// The leases of the keys in these events, with their TTLs. So each piece can be read without the ones before it.
+    /// The leases that these events refer to, with their TTLs. Including them makes each piece readable without its
+    /// predecessors.
     #[prost(message, repeated, tag = "2")]
     pub(crate) leases: Vec<Lease>,
     /// Present even in a piece without changes.
@@ -134,7 +135,7 @@ pub(crate) struct BaseContent {
     pub(crate) bytes: u64,
     #[prost(uint32, tag = "2")]
     pub(crate) parts: u32,
-    /// The users and roles that the snapshot has.
+    /// The auth state in the snapshot.
     #[prost(message, optional, tag = "3")]
     pub(crate) auth: Option<Auth>,
     /// The checksums of the parts, if they are encrypted.
@@ -190,17 +191,17 @@ pub struct State {
     pub alarms: Vec<AlarmMember>,
     #[prost(message, optional, tag = "6")]
     pub auth: Option<Auth>,
-    /// Without passwords: etcd gives them only in a snapshot.
+    /// The users without their passwords, which etcd exposes only in snapshots.
     #[prost(message, repeated, tag = "7")]
     pub users: Vec<User>,
     #[prost(message, repeated, tag = "8")]
     pub roles: Vec<Role>,
 }
 
-/// Compresses the contents of an object.
+/// Compresses `content` and prepends the object header.
 ///
 /// # Errors
-/// More than [`CONTENT_BYTES_MAX`].
+/// Fails if `content` is larger than [`CONTENT_BYTES_MAX`].
 pub(crate) fn pack(content: &[u8]) -> Result<Vec<u8>, String> {
     let length = u32::try_from(content.len()).ok().filter(|_| content.len() <= CONTENT_BYTES_MAX);
     let length = length.ok_or_else(|| format!("{} bytes are too many", content.len()))?;
@@ -215,7 +216,7 @@ pub(crate) fn pack(content: &[u8]) -> Result<Vec<u8>, String> {
     Ok(object)
 }
 
-/// Compares the checksum of an object, and returns the length of its contents and their compressed bytes.
+/// Verifies an object's header and checksum. Returns the uncompressed length and the zstd frame.
 fn check_header(object: &[u8]) -> Result<(usize, &[u8]), String> {
     let Some((head, frame)) = object.split_at_checked(HEADER_BYTES) else {
         return Err(format!("it has only {} bytes", object.len()));
@@ -239,10 +240,10 @@ fn check_header(object: &[u8]) -> Result<(usize, &[u8]), String> {
     Ok((length, frame))
 }
 
-/// The contents of an object.
+/// Verifies and decompresses an object.
 ///
 /// # Errors
-/// The reason why these bytes are not a whole object.
+/// Returns a description of the problem if the object is truncated or corrupt.
 pub(crate) fn unpack(object: &[u8]) -> Result<Vec<u8>, String> {
     let (length, frame) = check_header(object)?;
     let mut content = Vec::new();

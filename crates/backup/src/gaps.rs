@@ -1,4 +1,4 @@
-//! Finds the revisions, times and users that a timeline lacks, and why it lacks them.
+//! Finds the revisions, timestamps and auth changes that are missing from a timeline, and classifies the cause.
 
 use etched_mvcc::Revision;
 
@@ -10,7 +10,7 @@ use crate::notes::Note;
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
 
-/// Revisions whose changes are not in the pieces.
+/// An inclusive range of revisions that no piece covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
     pub first: i64,
@@ -23,13 +23,13 @@ pub enum GapKind {
     /// The revisions cannot be restored, and no note explains why.
     Lost,
     Pruned,
-    /// The cluster had compacted them before the backup could read them.
+    /// The cluster compacted the revisions before the backup could read them.
     Skipped,
-    /// They were written by a version without notes, so they may have been pruned.
+    /// The revisions were backed up by a release that wrote no notes, so they may have been pruned.
     Unknown,
-    /// A later base has them, but not their times. Their pieces may never have been stored.
+    /// A later base contains the revisions, but not their timestamps. Their pieces may never have been stored.
     WithoutTimes,
-    /// A later base has them, but the pieces with their times were lost.
+    /// A later base contains the revisions, but the pieces with their timestamps were lost.
     LostTimes,
 }
 
@@ -79,7 +79,7 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
     if let Some((first, last)) = timeline.missing() {
         gaps.extend(classify_gaps(&notes, first, last, GapKind::Lost));
     }
-    // A base says nothing about the pieces below it.
+    // A base's note does not imply that pieces exist for earlier revisions.
     notes.retain(|note| note.base().is_none());
     let begin = timeline.bases.first().map_or(0, |base| base.revision + 1);
     for (first, last) in spans.iter().flat_map(|span| holes(&pieces, span.first, span.last)) {
@@ -97,7 +97,7 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
     Ok(gaps)
 }
 
-/// The ranges within these revisions that the pieces lack. The pieces are in ascending order.
+/// Returns the ranges within `first..=last` that no piece covers. `pieces` must be sorted.
 fn holes(pieces: &[Piece], first: i64, last: i64) -> Vec<(i64, i64)> {
     let mut holes = Vec::new();
     let mut end = Revision::start_of(first);
@@ -112,7 +112,7 @@ fn holes(pieces: &[Piece], first: i64, last: i64) -> Vec<(i64, i64)> {
     holes
 }
 
-/// Splits absent revisions by what the notes say about them.
+/// Splits the missing revisions `first..=last` into gaps according to the cause that the notes record.
 fn classify_gaps(notes: &[Note], mut first: i64, last: i64, otherwise: GapKind) -> Vec<Gap> {
     let mut gaps: Vec<Gap> = Vec::new();
     while first <= last {
@@ -129,7 +129,7 @@ fn classify_gaps(notes: &[Note], mut first: i64, last: i64, otherwise: GapKind) 
     gaps
 }
 
-/// What the notes say about an absent revision.
+/// Returns the cause that the notes record for a missing revision, if any.
 fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
     let is_about = |note: &&Note| {
         note.revisions().is_some_and(|(first, last)| (first..=last).contains(&revision))

@@ -13,7 +13,7 @@ use crate::names::{Millis, TimelineName, checksum_from_name};
 use crate::snapshot::{is_whole_snapshot, snapshot_id};
 use crate::timeline::Timeline;
 
-/// For this time after its last part, a writer may still complete a base.
+/// How long after storing its last part a writer may still complete a base.
 const UNFINISHED_GRACE_PERIOD: Millis = 24 * 3_600_000;
 
 /// Returns the names of the leftovers among a timeline's `objects`. States from before `horizon` need not be retained.
@@ -53,7 +53,7 @@ pub(crate) async fn leftovers(
     Ok(names)
 }
 
-/// Whether the cluster has a whole base from between `stored` and `horizon`, in this timeline or a later one.
+/// Whether this or a later timeline of the cluster has an intact base taken between `stored` and `horizon`.
 async fn is_superseded(
     backup: &Backup,
     name: TimelineName,

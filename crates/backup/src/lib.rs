@@ -1,33 +1,34 @@
-//! Backups of a live etcd, from which any of its revisions can be restored.
+//! Continuous backups of a running etcd cluster, from which any revision can be restored.
 //!
 //! ```text
-//! Snapshot ──parts──> BaseWriter ──┐                      ┌──> Backup ──> what there is, which revision was when
+//! Snapshot ──parts──> BaseWriter ──┐                      ┌──> Backup ──> contents, and the revision at a given time
 //! Watch ────events──> Writer ──────┼──> Repository ───────┤        ├────> changes between two revisions
 //! other requests ───> State ───────┘                      └────────┴────> View: all keys at one revision
 //! ```
-//! A backup has timelines. A timeline contains revisions of one cluster that follow each other. If the cluster itself
-//! is restored from an older snapshot, its next revisions belong to a new timeline. Each timeline is a directory:
+//! A backup consists of timelines. A timeline contains consecutive revisions of one cluster. If the cluster is restored
+//! from an older snapshot, its next revisions start a new timeline. Each timeline is a directory:
 //!
 //! | name | contents |
 //! | --- | --- |
-//! | `changes/START-END-SINCE-UNTIL.zst` | a piece: the changes from START to before END, seen in this time |
-//! | `bases/REVISION-FLOOR-TIME-ID.zst` | a base: the length of a snapshot |
-//! | `snapshots/ID/NUMBER.zst` | a part of the snapshot of this base |
-//! | `states/REVISION-TIME.zst` | what a watch does not report: members, alarms, users and roles |
-//! | `notes/KIND-...zst` | which revisions and timelines must be there, and why others are absent |
+//! | `changes/START-END-SINCE-UNTIL.zst` | a piece: the changes in `START..END`, seen between SINCE and UNTIL |
+//! | `bases/REVISION-FLOOR-TIME-ID.zst` | a base: the manifest of a full snapshot; FLOOR is its compact revision |
+//! | `snapshots/ID/NUMBER.zst` | a part: one chunk of that snapshot |
+//! | `states/REVISION-TIME.zst` | a state: members, alarms, users and roles, which a watch does not report |
+//! | `notes/KIND-...zst` | a note: records which revisions and timelines must exist, or why they are absent |
 //!
 //! Invariants:
-//! - An object is created whole and never changed. Its name says what it covers, so a list of names shows all gaps.
-//! - A base is named only after all parts of its snapshot are stored, and after the snapshot has shown that it has the
-//!   revision of that name. A killed writer leaves parts without a base, and no reader looks at them.
-//! - A revision has the same changes in each piece of a timeline. So pieces may overlap, and several writers can write
-//!   the same timeline at the same time.
-//! - Every object has a checksum, which is compared before anything is decompressed. That needs no key.
-//! - Every reader gets its data through a [`View`], so all of them can do what a restore can do.
-//! - Writing needs memory for one piece, one part, and 24 bytes for each key.
+//! - Objects are written atomically and are immutable. An object's name states what it covers, so a listing reveals all
+//!   gaps.
+//! - A base is written only after all parts are stored and the snapshot is verified to contain the revision in its
+//!   name. A killed writer leaves parts without a base, which readers ignore.
+//! - All pieces of a timeline agree on the changes of a revision. Pieces may therefore overlap, and several writers can
+//!   write one timeline concurrently.
+//! - Every object has a checksum, which is verified before decompression and without a secret key.
+//! - All readers go through a [`View`], so they can read whatever a restore can.
+//! - Writing needs memory for one piece, one part, and 24 bytes per key.
 //!
-//! `run` follows a live cluster and writes its backup. Everything else works without a cluster; its callers pass in
-//! snapshots, events and the time.
+//! `run` watches a live cluster and writes its backup. The rest of the crate needs no cluster: callers pass in
+//! snapshots, events and the current time.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -1,6 +1,6 @@
-//! The entries of a listing, and the listing of a directory.
+//! Object metadata, and listings of local directories.
 //!
-//! `object_store` leaves out each file whose `stat` fails. Here only a file that no longer exists is left out.
+//! `object_store` omits every file whose `stat` fails. This module omits only files that no longer exist.
 
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
@@ -10,10 +10,10 @@ use std::time::UNIX_EPOCH;
 
 use crate::names::Millis;
 
-/// The deepest directory of a backup is `TIMELINE/snapshots/ID`. Deeper ones are not listed, so a loop of links ends.
+/// Maximum directory depth, which is that of `TIMELINE/snapshots/ID`. The limit stops symlink loops.
 const DEPTH_MAX: usize = 3;
 
-/// An object, as a list shows it.
+/// An object's metadata in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Object {
     /// Its path in the repository.

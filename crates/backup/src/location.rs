@@ -20,7 +20,7 @@ pub(crate) enum Location {
     Bucket(Box<Url>, ObjectStoreScheme, Path),
 }
 
-/// The ends of the host names of object stores.
+/// Host name suffixes of well-known object stores.
 const HOSTS: [&str; 3] = [".amazonaws.com", ".googleapis.com", ".core.windows.net"];
 
 impl Location {

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use etched_proto::mvccpb::KeyValue;
 
-/// Words in the key of a lock without a queue.
+/// Words that suggest that a key is a simple single-key lock, as opposed to an entry in a lock queue.
 const LOCK_WORDS: [&[u8]; 6] =
     [b"lock", b"locks", b"mutex", b"leader", b"election", b"leaderelection"];
 
@@ -18,7 +18,7 @@ pub fn lock_name(key: &Bytes, lease: i64) -> Option<Bytes> {
     (id == lease && lease != 0).then(|| key.slice(..slash))
 }
 
-/// Whether a key is named like a lock without a queue.
+/// Whether a key's name contains one of `LOCK_WORDS`.
 pub fn has_lock_word(key: &[u8]) -> bool {
     let is_of_lock = |word: &[u8]| LOCK_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known));
     // Only the last word of a compound counts: `jobLock` is a lock, but `leaderBoard` is not.
@@ -30,7 +30,7 @@ pub fn has_lock_word(key: &[u8]) -> bool {
     !key.starts_with(b"/registry/") && words.any(is_of_lock)
 }
 
-/// Whether a key has a lease, and the name of a lock of either kind.
+/// Whether a key has a lease and is named like a single-key lock or a lock queue entry.
 pub fn is_named_like_lock(kv: &KeyValue) -> bool {
     kv.lease != 0 && (lock_name(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key))
 }

@@ -1,8 +1,8 @@
 //! Merges small pieces.
 //!
-//! A running backup stores a piece each second. A day would have 86,400 of them. So it replaces those that follow each
-//! other by a larger one: first it stores the larger one, then it removes the others. If it is killed in between, the
-//! pieces overlap, which readers allow.
+//! A running backup stores one piece per second, or 86,400 per day. It therefore merges consecutive pieces, by storing
+//! the merged piece first and then deleting the originals. A crash in between leaves overlapping pieces, which readers
+//! tolerate.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ fn name(timeline: TimelineName, piece: Piece) -> String {
     format!("{timeline}/changes/{piece}")
 }
 
-/// Pieces that become one.
+/// Consecutive pieces that will be merged into one.
 #[derive(Default)]
 struct Group {
     pieces: Vec<Piece>,

@@ -12,7 +12,7 @@ use etched_mvcc::Revision;
 /// Milliseconds since 1970, in UTC.
 pub type Millis = i64;
 
-/// The time of the system.
+/// Returns the current system time.
 pub(crate) fn now() -> Millis {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Millis::try_from(since.as_millis()).unwrap_or(Millis::MAX)
@@ -52,26 +52,27 @@ pub struct TimelineName {
     pub serial: u32,
 }
 
-/// The changes from `start` to before `end`. `end` is in the middle of a revision if the rest is in the next piece.
+/// Names the object that holds the changes in `start..end`. `end` falls inside a revision if that revision continues in
+/// the next piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Piece {
     pub start: Revision,
     pub end: Revision,
-    /// At this time, the change before `start` was the last one.
+    /// Start of the time range covered. At this time, the cluster had made exactly the changes before `start`.
     pub since: Millis,
-    /// At this time, the change before `end` was the last one.
+    /// End of the time range covered. At this time, the cluster had made exactly the changes before `end`.
     pub until: Millis,
     /// The checksum of the object, if it is encrypted.
     pub checksum: Option<u32>,
 }
 
-/// A snapshot with its history. It has all changes up to `revision`, and maybe some later ones.
+/// Names a full snapshot, including its history. It contains all changes up to `revision`, and possibly later ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Base {
     pub revision: i64,
     /// Declared before `floor`, so that the newest base of a revision sorts last.
     pub time: Millis,
-    /// Earlier revisions had been compacted.
+    /// The snapshot's compact revision.
     pub floor: i64,
     pub id: u32,
 }
@@ -112,7 +113,7 @@ impl fmt::Display for StateName {
     }
 }
 
-/// The parts of an object's name; None if there are more or fewer.
+/// Splits an object's name at hyphens. Returns `None` unless there are exactly `N` fields.
 fn parts<const N: usize>(name: &str) -> Option<[&str; N]> {
     let encrypted = || Some(name.strip_suffix(ENCRYPTED_SUFFIX)?.rsplit_once('-')?.0);
     let parts: Vec<&str> = name.strip_suffix(SUFFIX).or_else(encrypted)?.split('-').collect();

@@ -17,10 +17,10 @@ pub(crate) enum Note {
     Skipped { first: i64, last: i64 },
     /// Another timeline began at this time.
     Next { time: Millis, timeline: TimelineName },
-    /// When this timeline began, another timeline had a base and ended at `time`. `prune` removes this note before that
+    /// The preceding timeline, which had a base and ended at `time`. `prune` removes this note before it removes that
     /// timeline.
     Previous { time: Millis, timeline: TimelineName },
-    /// Pieces with all these revisions were stored before the note.
+    /// Pieces covering all of these revisions were stored before this note was written.
     Stored { first: i64, last: i64 },
     /// This base was stored before the note was written. `prune` removes the note before the base.
     Base(Base),
@@ -79,7 +79,7 @@ impl Note {
         matches!(self, Self::Stored { .. })
     }
 
-    /// Stores this note of stored revisions, and then removes those `listed` ones that it includes.
+    /// Writes this `Stored` note, then deletes the `Stored` notes in `listed` whose ranges it covers.
     pub(crate) async fn renew(
         self,
         repository: &Repository,

@@ -1,16 +1,16 @@
-//! Removes old data.
+//! Removes expired data according to the retention policy.
 //!
 //! ```text
 //! now - days ─────────── now - hours ─────────── now
-//!   one base of each day   all bases and changes
+//!    one base per day      all bases and changes
 //! ```
-//! The changes begin at the last base before `now - hours`, so that each moment after it can be restored.
+//! Changes are kept from the last base before `now - hours`, so that any later point in time can be restored.
 //!
-//! The last state of a lost cluster is the most valuable one. So the end of each timeline, and the last revision before
-//! each gap, stay as long as the states of the days do.
+//! The final state of a lost cluster is the most valuable one. The end of each timeline, and the last revision before
+//! each gap, are therefore kept as long as the daily bases.
 //!
-//! A listing can lack objects. So each timeline is listed twice, and what follows a missing base or piece stays as long as
-//! it would with that object.
+//! A listing can omit objects, so each timeline is listed twice. Objects that follow a missing base or piece are kept
+//! as long as if it were present.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,12 +50,12 @@ impl Retention {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pruned {
     pub bases: usize,
-    /// The names of all objects.
+    /// The names of all removed objects.
     pub objects: Vec<String>,
     pub bytes: u64,
 }
 
-/// The names of old objects.
+/// The objects of a timeline that the retention policy no longer requires.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ExpiredObjects {
     bases: Vec<Base>,
@@ -66,7 +66,7 @@ struct ExpiredObjects {
 }
 
 impl ExpiredObjects {
-    /// The highest revision that may need the old bases and pieces. A piece that stays can begin below its base.
+    /// Returns the highest revision that may depend on the expired objects. A retained piece can start before its base.
     fn last_revision(&self) -> Option<i64> {
         let of_pieces = self.pieces.iter().map(|piece| piece.end.main - 1);
         let replaced = self.replaced_by.map(|base| base.revision);
@@ -135,7 +135,7 @@ pub(crate) async fn prune_at(
     damage.map_or(Ok(pruned), Err)
 }
 
-/// Whether a note says that a timeline went on after its last listed object, and after `horizon`.
+/// Whether a note shows that a timeline continued past both its last listed object and `horizon`.
 fn is_listing_truncated(backup: &Backup, listed: &Timeline, horizon: Millis) -> bool {
     let end = listed.time_range().map_or(horizon, |(_, until)| until.max(horizon));
     let mut notes = backup.timelines.iter().flat_map(|later| &later.notes);
@@ -166,7 +166,7 @@ async fn remove_timeline_notes(
     Ok(notes)
 }
 
-/// Removes these objects, and notes that their revisions are not lost.
+/// Deletes `objects`, and writes a `Pruned` note so that their revisions are not reported as lost.
 async fn remove(
     repository: &Repository,
     timeline: &Timeline,
@@ -238,7 +238,7 @@ fn find_expired(
         all_since.is_some_and(|base| time >= base.time || revision > base.revision)
     };
     let is_old = |base: &Base| !is_recent(base.revision, base.time) && !kept.contains(base);
-    // The last record up to a revision describes the cluster at that revision.
+    // The last state up to a revision describes the cluster at that revision.
     let described =
         |revision| timeline.states.iter().rfind(|state| state.revision <= revision).copied();
     let revisions = kept.iter().chain(all_since).map(|base| base.revision);
@@ -267,7 +267,7 @@ fn find_expired(
     }
 }
 
-/// The paths of the notes of the `removed` bases, and of lost bases that would be too old by now.
+/// Returns the note paths for the `removed` bases, and for lost bases that would have expired by now.
 fn old_base_notes(
     timeline: &Timeline,
     removed: &ExpiredObjects,
@@ -286,7 +286,8 @@ fn old_base_notes(
     noted().filter(is_old).map(|base| Note::Base(base).path(timeline.name)).collect()
 }
 
-/// The bases whose pieces end before a gap or with the timeline, later than `since`; each with the end of these pieces.
+/// Returns each base whose chain of pieces ends after `since`, at a gap or at the end of the timeline, together with
+/// that end.
 fn chain_ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, Revision)> {
     let spans = timeline.spans_of_bases().into_iter().zip(&timeline.bases).enumerate();
     let end = |(at, (span, base)): (usize, (Span, &Base))| {
@@ -314,7 +315,7 @@ fn by_time(base: &&Base) -> (Millis, i64) {
     (base.time, base.revision)
 }
 
-/// The old objects, in the order in which they can be removed.
+/// Returns the names of the expired objects in a safe deletion order.
 fn old_objects(timeline: &Timeline, old: &ExpiredObjects, listed: &[Object]) -> Vec<String> {
     let name = timeline.name;
     // Remove bases first, because a snapshot without its base is never read.
@@ -377,7 +378,7 @@ mod tests {
             ExpiredObjects::default(),
             "a second time"
         );
-        // The cluster has gone on in another timeline. This one is removed when it is old enough.
+        // Once the cluster has moved to another timeline, this one eventually expires entirely.
         let much_later = find_expired(&timeline, false, keep, now + 31 * DAY);
         assert_eq!(
             much_later.bases.len() + much_later.pieces.len(),

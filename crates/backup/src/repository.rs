@@ -1,4 +1,4 @@
-//! The repository of a backup: a directory, or a bucket of an object store. Packs and encrypts what it stores.
+//! The storage behind a backup: a local directory or an object store bucket. Compresses and encrypts objects on write.
 
 use std::collections::HashMap;
 use std::fs::DirBuilder;
@@ -26,7 +26,7 @@ use crate::names::{checksum_from_name, with_checksum};
 /// An object that was just stored.
 pub(crate) struct StoredObject {
     pub(crate) bytes: u64,
-    /// A part of its name, if it is encrypted.
+    /// The checksum that is appended to the name of an encrypted object.
     pub(crate) checksum: Option<u32>,
 }
 
@@ -44,7 +44,7 @@ pub struct Repository {
     /// A hint that is appended to each error of the store.
     hint: &'static str,
     encryption: Arc<Encryption>,
-    /// The objects that this process has stored or checked. A running backup forgets those that it does not need.
+    /// The objects that this process has stored or verified. A running backup evicts entries that it no longer needs.
     verified: Arc<Mutex<Versions>>,
 }
 
@@ -123,7 +123,7 @@ impl Repository {
         Ok(StoredObject { bytes, checksum })
     }
 
-    /// Stores an object that has no secret.
+    /// Stores an object without encrypting it. The contents must not include secrets.
     pub(crate) async fn put_plain(
         &self,
         name: &str,
@@ -150,7 +150,7 @@ impl Repository {
         }
     }
 
-    /// The stored bytes. Compares the checksum of an encrypted object.
+    /// Returns an object's raw bytes, verifying the checksum if it is encrypted.
     pub(crate) async fn get_raw(&self, name: &str) -> Result<Bytes, Error> {
         let got = self.store.get(&Path::from(name)).await;
         let got = got.map_err(|error| match error {
@@ -167,7 +167,7 @@ impl Repository {
         Ok(object)
     }
 
-    /// The contents of an object.
+    /// Returns an object's decrypted and decompressed contents.
     pub(crate) async fn get(&self, name: &str) -> Result<Bytes, Error> {
         let mut object = self.get_raw(name).await?;
         if checksum_from_name(name).is_some() {
@@ -176,7 +176,8 @@ impl Repository {
         format::unpack(&object).map(Bytes::from).map_err(|reason| Error::damaged(name, reason))
     }
 
-    /// Whether [`get`](Self::get) should work for an object of any writer.
+    /// Whether the object is unencrypted or a secret key is configured, so that [`get`](Self::get) should work
+    /// regardless of which process wrote it.
     pub(crate) fn can_read(&self, name: &str) -> bool {
         checksum_from_name(name).is_none() || self.encryption.has_identity()
     }
@@ -187,7 +188,7 @@ impl Repository {
         Ok(note.and_then(|note| Fingerprint::decode(&*note).ok()))
     }
 
-    /// A message in an object.
+    /// Reads an object and decodes it as a protobuf message.
     pub(crate) async fn read<M: prost::Message + Default>(&self, name: &str) -> Result<M, Error> {
         M::decode(self.get(name).await?).map_err(|error| Error::damaged(name, error))
     }
@@ -207,7 +208,7 @@ impl Repository {
         objects.try_collect().await.map_err(|error| self.storage_error(error))
     }
 
-    /// The directories at the top, and whether there are objects at the top too.
+    /// Returns the top-level directories, and whether there are any top-level objects.
     pub(crate) async fn directories(&self) -> Result<(Vec<String>, bool), Error> {
         // "Create folder" makes an object with the name of the prefix. Some tools add an empty file instead.
         let is_marker =
@@ -228,7 +229,7 @@ impl Repository {
         Ok((names.map(str::to_owned).collect(), !objects.all(is_marker)))
     }
 
-    /// Asks for an object by its name, so the result does not depend on a listing.
+    /// Checks whether an object exists by fetching it, so that the result does not depend on a listing.
     pub(crate) async fn exists(&self, name: &str) -> Result<bool, Error> {
         match self.get_raw(name).await {
             Ok(_) | Err(Error::Damaged { .. }) => Ok(true),

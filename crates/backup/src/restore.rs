@@ -36,8 +36,8 @@ use crate::snapshot::base_name;
 use crate::timeline::Timeline;
 use crate::view::{View, decode_key};
 
-/// The TTL in seconds of a lease that had ended before the backup could ask for its TTL. Its keys exist at the restored
-/// revision, and must end too.
+/// The TTL in seconds for a lease that expired before the backup could query it. Its keys exist at the restored
+/// revision, and must still expire.
 pub const UNKNOWN_TTL: i64 = 60;
 
 /// The reason why a revision cannot be restored.
@@ -57,28 +57,28 @@ pub struct Restored {
     /// Set if users or roles changed between this time and the restored revision. The directory contains the older
     /// ones.
     pub stale_auth_time: Option<Millis>,
-    /// The users and roles that the directory has.
+    /// The auth state in the restored directory.
     pub auth: Auth,
-    /// Leases whose TTL the backup does not have. They get [`UNKNOWN_TTL`].
+    /// Number of leases whose TTL is not in the backup. They are restored with [`UNKNOWN_TTL`].
     pub unknown_leases: usize,
-    /// Earlier revisions are compacted.
+    /// The compact revision of the restored data.
     pub floor: i64,
 }
 
-/// The old values that a restore keeps.
+/// How much key history a restore keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HistoryRetention {
     /// Keep the history that the cluster had not compacted, so the result is about as large as the cluster was.
     Uncompacted,
-    /// Those from this revision on. It must not be above the restored one.
+    /// Keep the history from this revision on. It must not exceed the restored revision.
     From(i64),
 }
 
-/// Makes the data directory of `plan`, whose fields `snapshot` and `skip_hash_check` are not used. Puts temporary files
-/// into it, of the size of the base and of the changes after it.
+/// Creates the data directory described by `plan`, ignoring its `snapshot` and `skip_hash_check` fields. The directory
+/// temporarily also holds the base and the later changes.
 ///
 /// # Errors
-/// [`RestoreError`]. Then nothing is left behind.
+/// [`RestoreError`]. Nothing is left behind on failure.
 pub async fn restore(
     backup: &Backup,
     timeline: &Timeline,
@@ -93,7 +93,7 @@ pub async fn restore(
     let is_new = !dir.exists();
     let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     made.map_err(io("mkdir", &dir))?;
-    // A raised revision marks everything as compacted.
+    // Bumping the revision marks all history as compacted.
     let history = plan.bump_revision.map_or(history, |_| HistoryRetention::From(revision));
     let progress = Arc::clone(progress);
     let restored = async {
@@ -113,10 +113,10 @@ pub async fn restore(
     restored
 }
 
-/// Makes a new file as `etcdctl snapshot save` does. Needs a temporary directory in the directory of the file.
+/// Creates a snapshot file in the format of `etcdctl snapshot save`. Uses a temporary directory next to the file.
 ///
 /// # Errors
-/// [`RestoreError`]. Then nothing is left behind.
+/// [`RestoreError`]. Nothing is left behind on failure.
 pub async fn restore_snapshot(
     backup: &Backup,
     timeline: &Timeline,
@@ -141,7 +141,7 @@ pub async fn restore_snapshot(
 /// The data of one revision.
 struct Contents {
     view: View,
-    /// The revision of a compaction that the snapshot does not have.
+    /// The revision at which to compact during the import, if it is above the snapshot's compact revision.
     compaction: Option<i64>,
     unknown_leases: Cell<usize>,
 }
@@ -223,7 +223,8 @@ impl Contents {
         Ok(())
     }
 
-    /// Leaves out what the compaction removes. A server would remove it too, but its file would stay as large.
+    /// Imports the records that survive the compaction. A server would also remove the others, but its database file
+    /// would not shrink.
     fn import_records(
         &self,
         leases: &mut Leases,
@@ -241,8 +242,8 @@ impl Contents {
         })
     }
 
-    /// The records up to the compaction that remain, in ascending order: the last one of each key. A deletion remains only
-    /// in the revision of the compaction itself.
+    /// Returns the sorted revisions at or below the compact revision that survive, which is the last one of each key. A
+    /// tombstone survives only at the compact revision itself.
     fn remaining(&self) -> Result<Vec<etcd::Revision>, Error> {
         let Some(floor) = self.compaction else { return Ok(Vec::new()) };
         let mut last = HashMap::new();
@@ -303,8 +304,8 @@ async fn auth_at(
     Ok(base_auth.filter(is_later).or(state.auth))
 }
 
-/// The position of the first base with these users and roles. Passwords are only in snapshots, so the next base after a
-/// revision or an older one may be better than the newest one.
+/// Returns the index of the first base whose auth state is `auth`. Only snapshots contain passwords, so an older base,
+/// or one after the revision, may fit better than the newest.
 async fn find_base_with_auth(
     backup: &Backup,
     timeline: &Timeline,
@@ -353,17 +354,17 @@ struct Attachment {
     lease: i64,
 }
 
-/// The leases of the keys.
+/// Tracks which leases have keys attached during the import.
 #[derive(Default)]
 struct Leases {
-    /// The leases of the keys that have one.
+    /// The lease ID of each key that has a lease.
     by_key: HashMap<Vec<u8>, i64>,
     /// The granted TTLs that the backup knows.
     ttls: HashMap<i64, i64>,
 }
 
 impl Leases {
-    /// Notes the newest change of a key.
+    /// Updates a key's lease from its latest change.
     fn record(&mut self, Attachment { key, lease }: &Attachment) {
         if *lease == 0 {
             self.by_key.remove(&**key);
@@ -383,7 +384,7 @@ impl Leases {
         Ok(())
     }
 
-    /// The leases that have keys and their TTLs, in the order of their ids.
+    /// Returns the ID and TTL of each lease that has keys attached, sorted by ID.
     fn attached(self) -> impl Iterator<Item = (i64, Option<i64>)> {
         let ids: BTreeSet<i64> = self.by_key.into_values().collect();
         ids.into_iter().map(move |id| (id, self.ttls.get(&id).copied().filter(|ttl| *ttl > 0)))

@@ -1,18 +1,18 @@
-//! Gives some keys of a running cluster the values that they had at a revision.
+//! Restores a range of keys in a running cluster to their values at an earlier revision.
 //!
 //! ```text
 //! cluster ──pages at one revision──┐
-//! View ────rows in the same range──┴──> differences ──> the caller, who shows them
-//!                                            └── transactions, if the caller wants them made
+//! View ────rows in the same range──┴──> differences ──> the caller, which displays them
+//!                                            └──> transactions, if the plan applies them
 //! ```
-//! A transaction changes nothing if one of its keys has changed since the revision that was read. The same call again
-//! then finds what is left. Restored keys get new revisions.
+//! A transaction has no effect if any of its keys was modified after the revision that was read. Repeating the call
+//! then finds the remaining differences. Restored keys get new revisions.
 //!
-//! If the cluster refuses a transaction as too large, it gets smaller ones. A value that is too large for any transaction
-//! is compared first and then put, so a write of another client between these two requests is overwritten.
+//! A transaction that the cluster rejects as too large is split. A value too large for any transaction is compared and
+//! put in separate requests, so a concurrent write between the two is overwritten.
 //!
-//! A key that had a lease gets it again. If the lease has ended, it is granted once more with its id and TTL, so that the
-//! key ends too unless a client renews the lease.
+//! Keys are reattached to their leases. An expired lease is granted again with its original ID and TTL, so the key
+//! expires unless a client renews the lease.
 
 use std::collections::BTreeSet;
 
@@ -33,9 +33,9 @@ const BYTES_MAX: usize = 1 << 20;
 /// How the keys of a cluster are restored.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KeysPlan {
-    /// The revision of the cluster with which the backup is compared; None is the present one.
+    /// The cluster revision to compare the backup with, or `None` for the current revision.
     pub preview_revision: Option<i64>,
-    /// Change the keys. Otherwise this only finds the differences.
+    /// Whether to write the keys, instead of only reporting the differences.
     pub apply: bool,
 }
 
@@ -50,7 +50,7 @@ pub struct KeysRestored {
     pub skipped: usize,
     /// Whether the cluster or the backup has any of the keys.
     pub has_keys: bool,
-    /// Leases of these keys whose TTL the backup does not have. Those that have ended get [`UNKNOWN_TTL`].
+    /// Number of these keys' leases whose TTL is not in the backup. If expired, they are granted with [`UNKNOWN_TTL`].
     pub unknown_leases: usize,
 }
 
@@ -128,9 +128,9 @@ struct Batch<'v> {
     view: &'v View,
     changes: Vec<Difference>,
     bytes: usize,
-    /// Keys that earlier transactions have changed.
+    /// Number of keys written by earlier transactions.
     made: usize,
-    /// Leases that exist.
+    /// IDs of the leases that are known to exist in the cluster.
     granted: BTreeSet<i64>,
 }
 
@@ -147,7 +147,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Makes the changes of the batch. The cluster was read at `revision`.
+    /// Writes the batch to the cluster. `revision` is the revision at which the cluster was read.
     async fn apply(&mut self, revision: i64) -> Result<(), KeysError> {
         if self.changes.is_empty() {
             return Ok(());

@@ -93,7 +93,7 @@ impl BaseWriter {
         self.stored
     }
 
-    /// The users and roles in the snapshot, after [`finish`](Self::finish).
+    /// Returns the snapshot's auth state. Available after [`finish`](Self::finish).
     pub(crate) fn auth(&self) -> Option<Auth> {
         self.content.auth
     }
@@ -102,10 +102,10 @@ impl BaseWriter {
         self.content.fingerprint = fingerprint;
     }
 
-    /// Completes the base, if the stored snapshot has the `revision` that the cluster had at `time`.
+    /// Verifies that the snapshot contains `revision`, the cluster's revision at `time`, and writes the base object.
     ///
     /// # Errors
-    /// [`Error::Snapshot`] if the snapshot is not whole, [`Error::OldSnapshot`], [`Error::Storage`].
+    /// [`Error::Snapshot`] if the snapshot is incomplete, [`Error::OldSnapshot`], [`Error::Storage`].
     pub async fn finish(&mut self, revision: i64, time: Millis) -> Result<Base, Error> {
         if !std::mem::replace(&mut self.hash, TrailingHash::new()).ends_with_hash() {
             return Err(Error::Snapshot);
@@ -127,7 +127,7 @@ impl BaseWriter {
         self.repository
             .put_plain(&base_name(self.timeline, base), &self.content.encode_to_vec())
             .await?;
-        // The base is whole without its note, and an error would make the caller discard its parts.
+        // Ignore errors: the base is complete without its note, and an error would make the caller discard the parts.
         let _ = Note::Base(base).store(&self.repository, self.timeline).await;
         Ok(base)
     }
@@ -150,7 +150,7 @@ pub(crate) fn snapshot_id(name: &str) -> Option<u32> {
     u32::from_str_radix(name.split_once("/snapshots/")?.1.split('/').next()?, 16).ok()
 }
 
-/// Whether the unencrypted parts with this id are a whole snapshot. It needs neither their base nor a listing.
+/// Whether the unencrypted parts with this ID form a complete snapshot. Needs neither the base object nor a listing.
 pub(crate) async fn is_whole_snapshot(
     repository: &Repository,
     timeline: TimelineName,
@@ -178,7 +178,7 @@ pub(crate) fn part_names(
     })
 }
 
-/// Writes the parts of a snapshot to `out`, and checks the whole.
+/// Writes the parts of a snapshot to `out`, and verifies its trailing hash.
 pub(crate) async fn fetch_snapshot(
     repository: &Repository,
     timeline: TimelineName,
@@ -214,7 +214,7 @@ impl Parts {
         self.0.last().map_or(0, |(_, end)| *end)
     }
 
-    /// Looks into the stored snapshot. That needs a few parts, one at a time, and no file.
+    /// Reads the stored snapshot's metadata. Fetches only a few parts, one at a time, and uses no temporary file.
     pub(crate) async fn inspect(
         &self,
         repository: &Repository,

@@ -14,7 +14,7 @@ use crate::format::Auth;
 pub(crate) struct SnapshotInfo {
     /// The snapshot has all changes up to here, and maybe later ones.
     pub(crate) revision: i64,
-    /// Earlier revisions are compacted.
+    /// The snapshot's compact revision.
     pub(crate) floor: i64,
     pub(crate) auth: Auth,
 }
@@ -33,7 +33,7 @@ impl SnapshotInfo {
                 row(etcd::META, name.as_bytes())?.and_then(|bytes| etcd::Revision::parse(&bytes));
             floor = at.map_or(floor, |at| at.main.max(floor));
         }
-        // Each revision after the floor has a first change.
+        // Every revision above the compact revision has a record with sub revision 0.
         let has = |main| {
             let mut buffer = [0; etcd::Revision::BYTES_MAX];
             let mut get = |tombstone| {
@@ -67,7 +67,7 @@ impl SnapshotInfo {
 #[derive(Default)]
 pub(crate) struct PageCache {
     pub(crate) length: u64,
-    /// By offset and length.
+    /// The cached ranges, keyed by offset and length.
     pub(crate) fetched: RefCell<HashMap<(u64, usize), Vec<u8>>>,
     pub(crate) missing: Cell<Option<(u64, usize)>>,
 }

@@ -1,4 +1,4 @@
-//! What a timeline contains, by the names of its objects.
+//! Derives a timeline's restorable revisions and times from the names of its objects.
 
 use etched_mvcc::Revision;
 
@@ -16,13 +16,13 @@ pub struct Timeline {
     pub bases: Vec<Base>,
     pub pieces: Vec<Piece>,
     pub states: Vec<StateName>,
-    /// In no order.
+    /// The timeline's notes, unsorted.
     pub(crate) notes: Vec<Note>,
     /// A restore uses the users as of this time, and prefers earlier bases. `None` selects the newest users.
     pub auth_time: Option<Millis>,
 }
 
-/// Revisions that can all be restored.
+/// A contiguous range of restorable revisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     pub first: i64,
@@ -38,7 +38,7 @@ impl Timeline {
         Ok(Self::list_with_pieces(repository, name).await?.0)
     }
 
-    /// Also returns the objects of the pieces.
+    /// Like `list`, but also returns the object metadata of the pieces.
     pub(crate) async fn list_with_pieces(
         repository: &Repository,
         name: TimelineName,
@@ -155,13 +155,14 @@ impl Timeline {
         self.bases.iter().map(span).collect()
     }
 
-    /// The last time at which the change before `end` was the newest one. Pieces without changes say that too.
+    /// Returns the last time at which the cluster was known to have no changes at or after `end`. Empty pieces count
+    /// too.
     pub(crate) fn last_seen(&self, order: &PieceOrder, end: Revision) -> Option<Millis> {
         let ending = self.pieces.iter().filter(|piece| piece.end == end);
         ending.map(|piece| order.set_back_after(*piece).unwrap_or(piece.until)).max()
     }
 
-    /// The ranges of time that a clock has passed twice, because it was set back.
+    /// Returns the time ranges that occurred twice because the writer's clock was set back.
     pub fn clock_overlaps(&self) -> Vec<(Millis, Millis)> {
         let order = PieceOrder::new(&self.pieces);
         let doubtful = |piece: Piece| Some((order.set_back_after(piece)?, piece.until));
@@ -175,7 +176,8 @@ impl Timeline {
         ranges
     }
 
-    /// The first and the last revision that are missing after the last span, if later changes are or were stored.
+    /// Returns the first and last revision of the gap after the last span, if a piece or a note shows that later
+    /// changes were stored.
     pub fn missing(&self) -> Option<(i64, i64)> {
         let end = self.end()?;
         match self.pieces.iter().find(|piece| piece.start > end) {
@@ -212,7 +214,8 @@ impl Timeline {
         self.pieces.iter().copied().chain(bases)
     }
 
-    /// When the timeline began and ended. None if there is no base. A clock that was wrong in between changes neither.
+    /// Returns the timeline's start and end times, or `None` if it has no base. A temporary clock error in between
+    /// affects neither.
     pub(crate) fn time_range(&self) -> Option<(Millis, Millis)> {
         self.bases.first()?;
         let order = PieceOrder::new(&self.pieces);
@@ -274,7 +277,7 @@ impl Timeline {
                 || chain().last().is_some_and(|piece| piece.end.main > revision))
     }
 
-    /// The fewest pieces that have all changes from `start` on, up to the first gap.
+    /// Returns the shortest sequence of pieces that covers all changes from `start` up to the first gap.
     pub(crate) fn chain(&self, start: Revision) -> Vec<Piece> {
         let mut chain = Vec::new();
         let mut end = start;

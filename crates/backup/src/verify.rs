@@ -25,22 +25,22 @@ use crate::timeline::Timeline;
 
 /// After this many attempts, a step fails even if the backup is still changing.
 const ATTEMPTS_MAX: usize = 8;
-/// The time before the next attempt, in which a running backup can store the revision of a compaction.
+/// Delay before a retry, which gives a running backup time to catch up with the cluster's compact revision.
 const CATCH_UP_PAUSE: Duration = Duration::from_secs(1);
 
-/// A revision that can be restored.
+/// The result of a successful verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Verified {
     pub timeline: TimelineName,
     /// The hash of the restored keys.
     pub hash: KvHash,
-    /// Whether the cluster has the same hash; false if no cluster was asked.
+    /// Whether the hash was compared with the cluster's and matched. False if no cluster was given.
     pub is_compared: bool,
     /// Whether the restore lacks a change of users or roles.
     pub has_stale_auth: bool,
     /// A later revision that the cluster is known to have reached. Set only when verifying the backup's last revision.
     pub later_revision: Option<i64>,
-    /// When the backup ends, if its last revision was wanted.
+    /// The backup's end time. Set only when verifying its latest revision.
     pub until: Option<Millis>,
 }
 
@@ -125,7 +125,7 @@ async fn verify_listed(
         now = Some(cluster.connect().await?.1);
     }
     let id = now.map(|now| now.cluster_id);
-    // Only the last revision stands for the present cluster.
+    // The cluster's current state is comparable only with the backup's latest revision.
     let now = now.filter(|_| revision.is_none());
     let is_selected = |timeline: &Timeline| id.is_none_or(|id| timeline.name.cluster == id);
     if let Some(id) = id.filter(|_| !backup.timelines.iter().any(is_selected)) {
@@ -141,7 +141,7 @@ async fn verify_listed(
         Some(revision) => (revision, None),
         None => timeline.last_span().map(|span| (span.last, Some(span.until)))?,
     };
-    // A restore needs it to choose the users.
+    // Check that the state is readable, because a restore uses it to select users and roles.
     backup.state(timeline, revision).await?;
     let mut theirs = None;
     if let Some(cluster) = &cluster {
@@ -211,7 +211,8 @@ pub async fn verify_timeline(
         gaps(backup, &timeline).await.map(|gaps| (timeline, gaps))
     };
     let first = list().await?;
-    // With a whole timeline, `prune` also removes the notes that explain its gaps.
+    // Confirm a loss with a second listing: when `prune` removes a whole timeline, it also removes the notes that
+    // explain its gaps.
     if first.1.iter().any(Gap::is_loss) { list().await } else { Ok(first) }
 }
 
@@ -251,7 +252,7 @@ async fn restored_hash(
         RestoreError::Backup(error) => VerifyError::Backup(error),
         RestoreError::Directory(error) => VerifyError::Restore(error),
     })?;
-    // The cluster hashes records that no base has.
+    // The cluster's hash covers history that no base contains.
     if floor.is_some_and(|floor| restored.floor > floor) {
         return Err(VerifyError::NotComparable(revision));
     }

@@ -37,7 +37,7 @@ const ENTRY_BYTES: usize = 80;
 /// Size of the length prefix of each row in the changes file.
 const LENGTH_BYTES: usize = 4;
 
-/// Some keys of a cluster at one revision.
+/// A range of a cluster's keys at one revision, read from a backup.
 #[derive(Debug)]
 pub struct View {
     pub(crate) database: Database<File>,
@@ -48,9 +48,9 @@ pub struct View {
     /// The base, with the actual revision and floor of its snapshot.
     base: Base,
     pub(crate) leases: BTreeMap<i64, i64>,
-    /// The users and roles in the snapshot.
+    /// The auth state in the snapshot.
     pub(crate) auth: Auth,
-    /// The last compaction of the cluster up to the revision, as far as the base and the pieces know.
+    /// The latest compact revision up to `revision` that the base and the pieces record.
     pub(crate) floor: i64,
     damages: Vec<String>,
 }
@@ -73,14 +73,14 @@ struct KeyOnly {
     key: Bytes,
 }
 
-/// Gets a record of the snapshot: an encoded [`KeyValue`].
+/// A callback that receives each snapshot record as a revision and an encoded [`KeyValue`].
 pub(crate) type VisitRecord<'a> = dyn FnMut(etcd::Revision, &[u8]) -> Result<(), Error> + 'a;
 
 /// Where the newest value of a key is.
 #[derive(Debug, Clone, Copy)]
 enum Location {
     Database(etcd::Revision),
-    /// The offset of its row.
+    /// The offset of a row in the changes file.
     Changes(u64),
 }
 
@@ -101,7 +101,7 @@ impl View {
         Self::from_first_intact_base(backup, timeline, bases, revision, keys, scratch).await
     }
 
-    /// The same from the oldest base, for the longest [`history`](Self::history).
+    /// Opens a view from the oldest base, which gives the longest [`history`](Self::history).
     ///
     /// # Errors
     /// As for [`at`](Self::at).
@@ -164,7 +164,8 @@ impl View {
         Err(damages.into_iter().next().unwrap_or(Error::NoRevision(revision)))
     }
 
-    /// Fetches a snapshot. If it has fewer revisions than its name says, the pieces must have the others.
+    /// Downloads a base and the changes after it. If the snapshot ends earlier than its name claims, pieces must cover
+    /// the difference.
     async fn from_base(
         backup: &Backup,
         timeline: &Timeline,
@@ -230,7 +231,7 @@ impl View {
         &self.damages
     }
 
-    /// Visits the records that the store of a server would have, in their order. The view must have all keys.
+    /// Visits the records that a server's database would contain, in revision order. The view must cover all keys.
     pub(crate) fn for_each_stored(&self, visit: &mut VisitRecord<'_>) -> Result<(), Error> {
         self.for_each_record(&mut |at, value| {
             if at.main <= self.base.revision { visit(at, value) } else { Ok(()) }
@@ -269,7 +270,7 @@ impl View {
         self.rows_at(self.revision)
     }
 
-    /// The keys at an earlier revision, from the floor of the base on.
+    /// Iterates over the keys at an earlier revision, which must not be below the base's compact revision.
     pub fn rows_at(&self, revision: i64) -> Rows<'_> {
         let found = btree_map::IntoIter::default();
         Rows { view: self, revision, found, next: Some(Bytes::new()) }
@@ -282,7 +283,7 @@ impl View {
     /// Returns errors from reading the files and from `visit`.
     pub fn history(&self, visit: &mut dyn FnMut(Change) -> Result<(), Error>) -> Result<(), Error> {
         self.for_each_record(&mut |at, value| {
-            // The rows have the later changes with their times.
+            // Later changes are read from the changes file, which has their timestamps.
             if at.main > self.base.revision || !self.keys.contains(&decode_key(value)?) {
                 return Ok(());
             }
@@ -383,11 +384,11 @@ impl View {
     }
 }
 
-/// The newest values of the lowest keys.
+/// Locates the latest value of each key, keeping as many of the lowest keys as fit in memory.
 struct Index {
     locations: BTreeMap<Bytes, Location>,
     bytes: usize,
-    /// The lowest key that was dropped. The index has no keys from it on.
+    /// The lowest evicted key. The index holds only keys below it.
     end: Option<Bytes>,
 }
 
@@ -417,13 +418,13 @@ impl Index {
     }
 }
 
-/// The rows of a [`View`]. After an error, there are no more.
+/// An iterator over the keys of a [`View`]. It ends after the first error.
 #[derive(Debug)]
 pub struct Rows<'v> {
     view: &'v View,
     revision: i64,
     found: btree_map::IntoIter<Bytes, Location>,
-    /// The first key that was not searched for.
+    /// The key at which the next indexing pass starts, or `None` after the last pass.
     next: Option<Bytes>,
 }
 

@@ -30,13 +30,14 @@ const DELAY_MAX: Millis = 2000;
 pub struct Writer {
     repository: Repository,
     timeline: TimelineName,
-    /// Pieces have all revisions from this one to before `start`.
+    /// Stored pieces cover all revisions from this one up to, but excluding, `start`.
     pub(crate) first: i64,
     /// The position of the first change that is not stored.
     start: Revision,
     /// The position after the last collected change.
     end: Revision,
-    /// The position of the next event of the watch. It is before `end` if the watch began again within a revision.
+    /// The position of the next expected watch event. It is before `end` if the watch restarted in the middle of a
+    /// revision.
     arriving: Revision,
     since: Millis,
     until: Millis,
@@ -50,11 +51,11 @@ pub struct Writer {
     /// The revision of the cluster's last compaction, as far as it is known.
     floor: i64,
     content: EncodedPiece,
-    /// The time of the last collected change, unless it is stored.
+    /// The time of the last buffered change, or `None` if all changes are stored.
     collected_time: Option<Millis>,
     /// The leases of the collected keys.
     leases: BTreeSet<i64>,
-    /// The memory that a reader needs for the collected changes.
+    /// The in-memory size of the buffered changes when decoded.
     bytes: usize,
     /// Bytes of all objects that this writer has stored.
     stored: u64,
@@ -91,7 +92,7 @@ impl Writer {
         }
     }
 
-    /// Stores what an earlier watch has reported, and returns the revision at which the next watch must begin.
+    /// Stores the changes buffered from the previous watch, and returns the start revision for the next watch.
     ///
     /// # Errors
     /// [`Error::Storage`].
@@ -223,7 +224,7 @@ impl Writer {
         self.stored
     }
 
-    /// The leases of the collected keys whose TTL has not been added.
+    /// Returns the IDs of the leases in the buffered changes whose TTLs have not been added yet.
     pub fn unknown_leases(&self) -> Vec<i64> {
         let known: BTreeSet<i64> = self.content.leases.iter().map(|lease| lease.id).collect();
         self.leases.difference(&known).copied().collect()

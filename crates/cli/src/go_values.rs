@@ -21,7 +21,7 @@ impl std::error::Error for ValueError {}
 pub enum NumberError {
     /// The text is not a number.
     Syntax,
-    /// It is too large.
+    /// The number is out of range.
     Range,
 }
 

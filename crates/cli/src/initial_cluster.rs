@@ -63,7 +63,7 @@ impl InitialCluster {
         Ok(self)
     }
 
-    /// Reads `name=url,name=url`; a name may come several times.
+    /// Parses `name=url,name=url`. A name is repeated for a member with several URLs.
     ///
     /// # Errors
     /// [`UrlError`] for the first invalid URL.
@@ -130,7 +130,8 @@ impl fmt::Display for BootstrapError {
                 let only = advertised.iter().filter(|url| !initial.contains(url)).cloned();
                 let only = join(&only.collect::<Vec<_>>());
                 write!(out, "--initial-advertise-peer-urls has {only} ")?;
-                // As in etcd, the text has the missing URLs, not the given ones.
+                // As in etcd, the message shows the expected value of `--initial-cluster`, not the value that was
+                // given.
                 let wanted = advertised.iter().map(|url| format!("{name}={url}"));
                 let wanted = wanted.collect::<Vec<_>>().join(",");
                 write!(out, "but missing from --initial-cluster={wanted}")

@@ -1,6 +1,6 @@
 //! Finds the name that a user may have meant.
 
-/// The name that is nearest to a misspelt one, if any is near.
+/// Returns the name closest to the misspelt `wrong`, if any is within a small edit distance.
 pub fn nearest<'n>(wrong: &str, names: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
     let wrong = wrong.to_ascii_lowercase().replace('_', "-");
     let limit = (wrong.len() / 4).min(3);

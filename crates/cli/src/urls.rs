@@ -117,9 +117,9 @@ impl Url {
         self.scheme.is_unix().then(|| PathBuf::from(format!("{}{}", self.authority, self.path)))
     }
 
-    /// What to bind for an http or https URL whose host is an address or `localhost`.
+    /// Returns the socket address for an http or https URL whose host is an IP address or `localhost`.
     ///
-    /// `localhost` is 127.0.0.1, as etcd binds it; an empty port lets the system choose.
+    /// As in etcd, `localhost` means 127.0.0.1. An empty port lets the operating system choose one.
     pub fn bind_address(&self) -> Option<SocketAddr> {
         if self.scheme.is_unix() {
             return None;
@@ -156,7 +156,7 @@ pub fn join(urls: &[Url]) -> String {
     urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
 }
 
-/// Host and port of `host:port` or `[host]:port`; none when there is no port or it is ambiguous.
+/// Splits `host:port` or `[host]:port`. Returns `None` if the port is missing or ambiguous.
 pub fn split_host_port(authority: &str) -> Option<(&str, &str)> {
     if let Some(bracketed) = authority.strip_prefix('[') {
         let (host, rest) = bracketed.split_once(']')?;

@@ -23,7 +23,7 @@ pub fn find_by_dns(settings: &mut Settings) -> Result<(), BootstrapError> {
     Ok(())
 }
 
-/// The cluster that the settings describe, checked as etcd checks it.
+/// Returns the initial cluster from the settings, validated as in etcd.
 ///
 /// # Errors
 /// [`BootstrapError`].

@@ -21,18 +21,18 @@ use etched_cli::spelling::nearest;
 /// An error in the config file that prevents startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigFileError {
-    /// It cannot be read.
+    /// The file cannot be read.
     Read {
-        /// Its path.
+        /// The file's path.
         path: String,
-        /// Why.
+        /// The I/O error message.
         reason: String,
     },
-    /// It is neither YAML nor JSON.
+    /// The file is not valid YAML or JSON.
     Syntax {
-        /// Its path.
+        /// The file's path.
         path: String,
-        /// What is wrong, and where.
+        /// The syntax error and its position.
         reason: String,
     },
     /// A key holds the wrong kind of value.
@@ -52,7 +52,7 @@ pub enum ConfigFileError {
     InvalidValue {
         /// The key, with dots for nesting.
         key: String,
-        /// What is wrong.
+        /// Why the value is invalid.
         reason: ValueError,
     },
 }
@@ -93,7 +93,7 @@ pub fn load(path: &str) -> Result<Values, ConfigFileError> {
     })
 }
 
-/// The values in the text of a config file.
+/// Parses the contents of a config file.
 ///
 /// # Errors
 /// [`ConfigFileError`].
@@ -134,7 +134,7 @@ fn take_old_keys(root: &mut Node, values: &mut Values) {
     });
 }
 
-/// Warns of the keys of a map that have no effect. `section` is the key of the map, and empty at the top level.
+/// Warns about unknown keys in `map`. `section` is the map's own key, or empty at the top level.
 fn warn_of_unknown_keys(map: &Node, section: &str) {
     let Node::Map(entries) = map else { return };
     let parts = flags::all().filter_map(|flag| flag.yaml).map(section_and_name);

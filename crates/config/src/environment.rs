@@ -36,18 +36,18 @@ pub type Environment = BTreeMap<String, String>;
 /// An error in the environment variables that prevents startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnvironmentError {
-    /// An argument sets the same flag.
+    /// A flag is set both on the command line and by its environment variable.
     Shadowed {
         /// The variable.
         variable: String,
     },
-    /// A value is of the wrong kind.
+    /// A variable's value cannot be parsed.
     InvalidValue {
         /// The variable.
         variable: String,
-        /// What it holds.
+        /// The variable's value.
         value: String,
-        /// What is wrong with it.
+        /// Why the value is invalid.
         reason: ValueError,
     },
 }
@@ -81,7 +81,7 @@ pub fn join_secret(environment: &Environment) -> Option<String> {
     (!secret.is_empty()).then(|| secret.to_owned())
 }
 
-/// The config file that the environment names.
+/// Returns the path in `ETCD_CONFIG_FILE`, if it is set.
 pub fn config_file(environment: &Environment) -> Option<&str> {
     environment.get("ETCD_CONFIG_FILE").map(String::as_str).filter(|path| !path.is_empty())
 }
@@ -157,7 +157,7 @@ pub fn apply(environment: &Environment, values: &mut Values) -> Result<(), Envir
     failure.map_or(Ok(()), Err)
 }
 
-/// Warns that a config file takes the place of [`BASE_GATES`].
+/// Warns that [`BASE_GATES`] is ignored because a config file is in use.
 pub fn warn_of_unused_gates(environment: &Environment) {
     if environment.get(BASE_GATES).is_some_and(|list| !list.is_empty()) {
         warn!("{BASE_GATES} has no effect with a config file: use its key feature-gates");
@@ -178,7 +178,7 @@ fn use_base_gates(environment: &Environment, values: &mut Values) -> Result<(), 
     use_variable(flag, BASE_GATES.to_owned(), missing, values)
 }
 
-/// Sets a flag that neither an argument nor `variable` sets, if there is a default for it.
+/// Applies the flag's `ETCHED_DEFAULT_` variable, unless an argument or `variable` has already set the flag.
 fn use_default(
     flag: &Flag,
     variable: &str,

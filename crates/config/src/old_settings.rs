@@ -24,7 +24,7 @@ use crate::flags::{self, Flag};
 use crate::settings::{Settings, logging};
 use crate::values::{ValueOrigin, Values, default_value};
 
-/// Values that only an older etcd accepts for a flag of today, and why they have no effect.
+/// Obsolete values of flags that still exist, as `(flag, value, why it has no effect)`.
 const OLD_VALUES: [(&str, &str, &str); 3] = [
     ("logger", "capnslog", "the log has the format of zap"),
     ("discovery-fallback", "proxy", "there is no v2 discovery"),
@@ -126,7 +126,7 @@ fn apply_if_it_starts(
     if let Successor::Flag(new_flag) = old.successor
         && !values.is_set(new_flag.name)
     {
-        // Such a member could not join a cluster that has a learner.
+        // With a limit below 1, the member could not join a cluster that has a learner.
         if new_flag.name == "max-learners" && changed.signed(new_flag.name) < 1 {
             return Err("it would allow no learner".to_owned());
         }
@@ -152,7 +152,7 @@ fn flag(name: &str) -> &'static Flag {
     flags::find(name).expect("a flag of the table")
 }
 
-/// Sets the successor, and describes the effect.
+/// Applies an old setting to its replacement, and returns a description of the effect.
 fn apply(old: &OldSetting, values: &mut Values, data: ExistingData) -> Result<String, String> {
     let text = old.text.as_str();
     let is_on = || parse_bool(text).map_err(|_| format!("invalid boolean value {}", quote(text)));

@@ -69,10 +69,10 @@ impl Default for Values {
 }
 
 impl Values {
-    /// Sets a flag from text as it stands on the command line.
+    /// Parses `text` in command-line syntax, and sets the flag.
     ///
     /// # Errors
-    /// [`ValueError`] when the text is of the wrong kind.
+    /// [`ValueError`] if the text is not valid for the flag's type.
     pub fn set(&mut self, flag: &Flag, text: &str, source: ValueOrigin) -> Result<(), ValueError> {
         let (_, current, _) = &self.entries[position(flag.name)];
         let value = flag.kind.parse(text, current)?;
@@ -80,7 +80,7 @@ impl Values {
         Ok(())
     }
 
-    /// Sets a flag to a value, which is of the flag's kind.
+    /// Sets a flag to a parsed value, which must match the flag's type.
     pub fn put(&mut self, flag: &Flag, value: Value, source: ValueOrigin) {
         let entry = &mut self.entries[position(flag.name)];
         entry.1 = value;
@@ -199,7 +199,7 @@ impl Kind {
                 let parsed = GoDuration::parse(text);
                 Value::Duration(parsed.map_err(|_| ValueError("parse error".into()))?)
             }
-            // An empty list changes nothing, because etcd's unit files have `--x=${X}`.
+            // An empty list keeps the current value, because etcd's unit files pass `--x=${X}` even if `X` is unset.
             Self::Urls if text.is_empty() => current.clone(),
             Self::Urls => Value::Urls(parse_urls(text)?),
             Self::Origins => Value::Origins(parse_origins(text)?),

@@ -14,7 +14,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
 
 use etched_cli::go_values::{parse_signed, parse_unsigned};
 
-/// A piece of a document.
+/// A value in a YAML document.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Node {
     Null,
@@ -27,7 +27,7 @@ pub(crate) enum Node {
     Map(BTreeMap<String, Self>),
 }
 
-/// Deeper or larger documents are refused: aliases can make a short file a large document.
+/// Maximum nesting depth and node count. Aliases can expand a short file into a huge document.
 const DEPTH_MAX: usize = 32;
 const NODES_MAX: usize = 10_000;
 
@@ -107,7 +107,7 @@ impl Node {
     }
 }
 
-/// The text, in whichever encoding its byte order mark names; UTF-8 without one.
+/// Decodes `text` as UTF-16 if it starts with a UTF-16 byte order mark, and as UTF-8 otherwise.
 pub(crate) fn utf8(text: &[u8]) -> Result<Cow<'_, str>, String> {
     let units = |of: fn([u8; 2]) -> u16| {
         let (pairs, odd) = text[2..].as_chunks::<2>();
@@ -286,7 +286,7 @@ fn number(text: &str) -> Option<String> {
     Some(written).filter(|_| number.is_finite())
 }
 
-/// Whether it is written as YAML writes a number with a fraction or an exponent.
+/// Whether `text` matches YAML's syntax for a decimal number, with an optional fraction and exponent.
 fn is_decimal(text: &str) -> bool {
     let text = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (number, exponent) = match text.split_once(['e', 'E']) {

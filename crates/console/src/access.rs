@@ -40,7 +40,7 @@ const HEADERS: [(HeaderName, &str); 8] = [
     (HeaderName::from_static("cross-origin-embedder-policy"), "require-corp"),
 ];
 
-/// The secrets of one console.
+/// The one-time URL secret and the session token of this console process.
 pub(crate) struct SessionAuth {
     /// The secret in the current, unused URL.
     one_time_secret: Mutex<String>,

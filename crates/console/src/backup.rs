@@ -1,13 +1,14 @@
-//! The revisions that the cluster has compacted, read from its backup.
+//! Serves revisions that the cluster has compacted from its backup.
 //!
 //! ```text
-//! place ──> View ──┬──> RevisionTable: all keys at one revision ──┬──> tables in temporary files ──> responses
-//!                  └──> KeyChanges: all changes of one key ───────┘
+//! backup ──> View ──┬──> RevisionTable: all keys at one revision ──┬──> tables in temporary files ──> responses
+//!                   └──> KeyChanges: all changes of one key ───────┘
 //! ```
-//! A view reads a whole snapshot. So one is read at a time, on a thread of its own, and the last few results are kept.
-//! They stay true, because a revision never changes.
+//! Opening a view reads a whole snapshot. Views are therefore opened one at a time on a dedicated thread, and the last
+//! few results are cached. Cached results stay valid, because revisions are immutable.
 //!
-//! Only the newest timeline of the cluster is read. In the others, the same revisions had other changes.
+//! Only the cluster's newest timeline is read. In other timelines, the same revision numbers refer to different
+//! changes.
 
 use std::collections::VecDeque;
 use std::env::temp_dir;
@@ -284,7 +285,8 @@ impl KeyChanges {
         Ok(Self { key, first: view.base().floor, last, table: table.finish()? })
     }
 
-    /// The newest change up to a revision from `first` to `last`. Without one, the key was missing from `first` on.
+    /// Returns the latest change at or before `revision`, which must be in `first..=last`. `None` means that the key
+    /// has not existed since `first`.
     ///
     /// # Errors
     /// [`BackupError::Io`].

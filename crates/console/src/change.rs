@@ -34,7 +34,7 @@ pub(crate) struct Change {
 pub(crate) struct Preview {
     #[serde(flatten)]
     difference: Difference,
-    /// Why the new value may be a mistake.
+    /// A warning if the new value has a syntax error.
     warning: Option<String>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct ChangeResponse {
     revision: i64,
 }
 
-/// The value that a change writes; None for a deletion.
+/// Returns the value that a change writes, or `None` for a deletion.
 async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreError> {
     if change.key.0.is_empty() {
         return Err(StoreError::BadRequest("a key cannot be empty"));

@@ -35,11 +35,11 @@ struct Member {
     name: String,
     urls: Vec<String>,
     is_learner: bool,
-    /// Whether the page reads its keys from this member.
+    /// Whether the console currently sends its reads to this member.
     is_read: bool,
     responds: bool,
     status: Option<Status>,
-    /// Why there is no status.
+    /// The reason why `status` is absent.
     error: Option<String>,
     /// Whether the member responds but denies this user access to its status.
     is_denied: bool,

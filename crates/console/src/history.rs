@@ -1,14 +1,14 @@
-//! The revisions of a key, from a point in time back to the compaction, and from there on in the backup.
+//! Lists a key's revisions, newest first: from the cluster down to the compact revision, and then from the backup.
 //!
-//! A read at a revision gives the newest change up to there, so a key's changes are found backwards, one short read for
-//! each. A watch from an old revision would find them too, but a server reads all keys of that time for it.
+//! A read at a revision returns the latest change at or before it, so the history is walked backwards with one small
+//! read per change. A watch from an old revision would also work, but makes the server scan all keys changed since.
 //!
 //! ```text
 //! |.. backup ..| generation 1 | deleted | generation 2 | now
-//!                                       └── where the key is missing, it is searched in the time before
+//!                               └── where the key is missing, earlier revisions are probed for it
 //! ```
-//! Over many revisions, this search only takes samples, and can miss a short generation of the key. The response says so,
-//! and the page can then request a search in every revision.
+//! Over a long range, the search probes only a sample of revisions, and can miss a short-lived generation of the key.
+//! The response indicates this, and the page can then request an exhaustive search.
 
 use bytes::Bytes;
 use etched_backup::Millis;
@@ -77,9 +77,9 @@ pub(crate) struct KeyHistoryPage {
     entries: Vec<Entry>,
     /// Where the next page begins, if there is one.
     next: Option<Cursor>,
-    /// Whether the list ends because older revisions are gone.
+    /// Whether the list ends because older revisions are compacted.
     is_compacted: bool,
-    /// Whether a short generation of the key may be missing.
+    /// Whether only a sample of revisions was probed, so that a short-lived generation of the key may be missing.
     is_sampled: bool,
 }
 
@@ -238,7 +238,7 @@ fn probes(oldest: i64, from: i64) -> Vec<i64> {
     probes
 }
 
-/// A request that only tells whether a key existed at a revision.
+/// Builds a count-only request that tests whether a key existed at a revision.
 fn probe(key: &Bytes, revision: i64) -> pb::RangeRequest {
     let key = key.clone();
     pb::RangeRequest { key, revision, serializable: true, count_only: true, ..Default::default() }

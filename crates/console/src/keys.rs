@@ -36,7 +36,7 @@ const OPENED_MAX: usize = 16;
 /// Maximum number of prefixes counted per response.
 const COUNTS_MAX: usize = 100;
 
-/// Bytes of a key, in base64 for the page.
+/// A key's bytes, serialised as base64.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Key(pub(crate) Bytes);
 
@@ -59,7 +59,7 @@ pub(crate) struct Level {
     prefix: Key,
     /// Without a separator, all keys are on one level.
     separator: Key,
-    /// 0 is the newest revision.
+    /// The revision to read at; 0 means the current revision.
     #[serde(default)]
     revision: i64,
     /// The key at which the previous page ended.
@@ -70,7 +70,7 @@ pub(crate) struct Level {
 }
 
 impl Level {
-    /// The newest keys below a prefix.
+    /// Creates a query for the children of `prefix` at the current revision.
     pub(crate) fn new(prefix: Key, separator: Key, from: Option<Key>) -> Self {
         Self { prefix, separator, revision: 0, from, is_short: false }
     }
@@ -114,14 +114,15 @@ pub(crate) struct Page {
     pub(crate) next: Option<Key>,
 }
 
-/// The directory of a key on the level below `prefix_length` bytes, if it is in one.
+/// Returns the key up to and including the first separator after `prefix_length` bytes, or `None` if there is no such
+/// separator.
 fn directory_of(key: &Bytes, prefix_length: usize, separator: &[u8]) -> Option<Bytes> {
     let rest = key.get(prefix_length..).filter(|_| !separator.is_empty())?;
     let offset = rest.windows(separator.len()).position(|window| window == separator)?;
     Some(key.slice(..prefix_length + offset + separator.len()))
 }
 
-/// A page of a level. A directory that is alone on its level is opened.
+/// Returns one page of a level's children. A directory that is an only child is expanded automatically.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -147,7 +148,7 @@ pub(crate) async fn children(store: &Store, level: &Level) -> Result<Page, Store
     }
 }
 
-/// The page that begins with the keys of this response.
+/// Builds a page from `response`, issuing further reads as needed.
 async fn page(
     store: &Store,
     level: &Level,
@@ -181,7 +182,7 @@ async fn page(
         if !response.more {
             return Ok(page);
         }
-        // A short page must cover the screen, however long that takes.
+        // A short page must fill the screen, so the time limit does not apply to it.
         let is_late = !level.is_short && page.children.len() > 1 && began.elapsed() > PAGE_TIME;
         if reads == READS_MAX || is_late || page.children.len() == level.children_max() {
             page.next = Some(Key(start));
@@ -200,7 +201,7 @@ impl Child {
     fn end(&self) -> Option<Bytes> {
         let Key(key) = &self.key;
         if self.is_folder {
-            // A directory whose name consists of 0xff is the last one.
+            // No key sorts after a prefix that consists only of 0xff bytes.
             Some(prefix_end(key)).filter(|end| *end != UNBOUNDED)
         } else {
             Some([&key[..], &[0]].concat().into())

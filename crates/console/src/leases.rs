@@ -1,11 +1,11 @@
-//! Leases, their keys, and the locks and elections that are made of them.
+//! Lists leases, their keys, and the locks and elections built on them.
 //!
-//! A lock or an election is a prefix with one key for each client: `NAME/LEASE`, attached to this lease. The oldest key
-//! holds it, and the others wait in the order of their creation. No request lists locks, so they are found among the keys
-//! of the leases.
+//! An etcd lock or election is a prefix with one key per client, named `NAME/LEASE` and attached to that lease. The
+//! oldest key holds the lock, and the others wait in creation order. No RPC lists locks, so they are found by scanning
+//! the keys of each lease.
 //!
-//! Other clients, such as those for Python, make a lock of one key with a lease, and have no queue. Nothing in the store
-//! marks such a key, so it is recognised by its name or its value.
+//! Other clients, such as the Python ones, implement a lock as a single leased key without a queue. Nothing marks such
+//! a key, so it is recognised by its name or value.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -60,7 +60,7 @@ struct Lease {
     granted_seconds: i64,
 }
 
-/// None if the lease has ended.
+/// Returns a lease's TTL and, if `keys` is set, its keys. Returns `None` if the lease no longer exists.
 async fn time_to_live(
     store: &Store,
     id: i64,
@@ -182,7 +182,7 @@ struct Lock {
 struct Waiter {
     key: Key,
     create_revision: i64,
-    /// What a candidate of an election proclaims.
+    /// The value that an election candidate has proclaimed.
     value: Key,
     lease: Option<Lease>,
 }
@@ -218,7 +218,7 @@ pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreE
     Ok(Locks { is_cut: is_cut || (denied > 0 && locks.is_empty()), locks })
 }
 
-/// The names of the locks, and whether some leases were not looked at.
+/// Returns the names of the locks found, and whether any leases were skipped.
 async fn lock_names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError> {
     let ids = ids(store).await?;
     let began = Instant::now();
@@ -239,7 +239,7 @@ async fn lock_names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError
     Ok((names, asked < ids.len()))
 }
 
-/// The lock that consists of this key. None if the key is missing or has no lease.
+/// Reads `key` as a single-key lock. Returns `None` if it is missing, has no lease, or is a lock queue entry.
 async fn single_key_lock(store: &Store, key: Bytes) -> Result<Option<Lock>, StoreError> {
     let kv = if key.is_empty() { None } else { store.get(&key, 0).await? };
     let Some(kv) = kv.filter(|kv| kv.lease != 0 && lock_name(&key, kv.lease).is_none()) else {

@@ -1,13 +1,13 @@
-//! A page that shows the data of an etcd cluster. It runs on the machine of its user.
+//! A web console for browsing an etcd cluster. It runs on the user's machine.
 //!
 //! ```text
-//! browser ──HTTP on loopback──> access ──> server ──> one module for each kind of question ─────────> store ──gRPC──> cluster
-//!                                                            └──> view ──> kubernetes, tree             └──> backup
+//! browser ──HTTP on loopback──> access ──> server ──> one module per kind of query ─────────> store ──gRPC──> cluster
+//!                                                      └──> view ──> kubernetes, tree          └──> backup
 //! ```
 //! Invariants:
-//! - Only the page that was opened with the printed address gets a response.
-//! - The console can do what the user's credentials allow, and it changes nothing without `may_write`.
-//! - Each response is limited in size. It comes from the cluster, or for a compacted revision from the backup.
+//! - Only the page that was opened from the printed URL can use the API.
+//! - The console has the permissions of the user's credentials, and is read-only unless `may_write` is set.
+//! - Every response is bounded in size. Data comes from the cluster, or from the backup for compacted revisions.
 
 mod access;
 mod backup;
@@ -60,11 +60,11 @@ use store::Store;
 /// The cluster to show, and the credentials for it.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The cluster.
+    /// The endpoints and credentials of the cluster.
     pub access: etched_client::ClientConfig,
     /// The location of the cluster's backup, used for compacted revisions.
     pub backup: Option<String>,
-    /// The keys of that backup, if it is encrypted.
+    /// The secret keys for decrypting the backup, if it is encrypted.
     pub encryption: etched_backup::Encryption,
     /// Whether the page may change keys.
     pub may_write: bool,

@@ -1,4 +1,4 @@
-//! Values as lines of text, for commands.
+//! Renders values and diffs as plain text for command-line output.
 
 use crate::difference::difference;
 use crate::view::{Extent, Format, View, view};
@@ -7,13 +7,13 @@ fn shown(value: &[u8], format: Option<Format>) -> View {
     view(value, format, Extent::default())
 }
 
-/// A value as the page shows it at first: text, JSON, YAML or hexadecimal. Kubernetes objects are YAML.
+/// Renders a value in the console's default format for it: text, JSON, YAML or hex. Kubernetes objects are rendered as
+/// YAML.
 pub fn readable(value: &[u8]) -> String {
     shown(value, None).text
 }
 
-/// The lines in which two values differ, with some lines around them. Each one begins with `+`, `-`, a space, or with `@`
-/// for lines that were left out.
+/// Returns a line diff of two values, with context. Each line starts with `+`, `-`, a space, or `@` for omitted lines.
 pub fn differing_lines(old: &[u8], new: &[u8]) -> Vec<String> {
     let mut old_view = shown(old, None);
     let mut new_view = shown(new, None);

@@ -60,13 +60,13 @@ pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, Stor
         .await?;
     let is_new = watched.revision == 0;
     Ok(Body::from_stream(watch.into_responses().map(move |response| {
-        // The connection lasts as long as the stream.
+        // Keep the connection open for as long as the stream lives.
         let _channel = &channel;
         Ok::<_, Infallible>(line(response, is_new))
     })))
 }
 
-/// `is_new` is true for a watch that began with the next event.
+/// Encodes a watch response as one line of JSON. `is_new` means that the watch was created without a start revision.
 fn line(response: Result<pb::WatchResponse, Status>, is_new: bool) -> Bytes {
     let changes = match response {
         Err(status) => {

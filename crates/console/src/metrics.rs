@@ -29,7 +29,7 @@ pub(crate) struct Metrics {
     failed_reloads: Vec<String>,
 }
 
-/// The member's own certificate has no kind and no name.
+/// A certificate that a member uses. `kind` and `name` are empty for the member's own certificates.
 #[derive(Debug, PartialEq, Serialize)]
 struct Certificate {
     port: String,

@@ -13,7 +13,7 @@ use crate::store::Store;
 
 /// The number of keys is chosen so that a page has about this many bytes.
 const PAGE_BYTES: usize = 2 << 20;
-/// A larger page is not decoded, but read again with fewer keys.
+/// Maximum response size. A larger response is discarded without decoding, and requested again with fewer keys.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 const FIRST_KEYS: i64 = 32;
 /// Maximum keys per page with values (matching the Kubernetes API server's lists), and without values.
@@ -30,7 +30,7 @@ pub(crate) struct Cursor {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Scan {
     pub(crate) prefix: Key,
-    /// 0 is the newest revision at the time of each page.
+    /// The revision to read at. With 0, each page is read at the then current revision.
     #[serde(default)]
     pub(crate) revision: i64,
     /// None for the first page.

@@ -32,7 +32,7 @@ pub(crate) fn contains_secret(tree: &Tree<'_>) -> bool {
     }
 }
 
-/// Whether a value that cannot be decoded has the kind of a Secret, in protobuf, JSON or YAML.
+/// Whether the raw bytes of an undecodable value declare the kind `Secret`, in protobuf, JSON or YAML.
 pub(crate) fn has_kind(value: &[u8]) -> bool {
     const JSON_FIELD: &[u8] = br#""kind""#;
     let value = value.strip_prefix("\u{feff}".as_bytes()).unwrap_or(value);
@@ -76,7 +76,7 @@ pub(crate) fn mask(secret: &mut Tree<'_>) {
     }
 }
 
-/// Hides some values of a map, or all of anything else.
+/// Masks the map entries whose names satisfy `is_hidden`. A value that is not a map is masked entirely.
 fn hide(tree: &mut Tree<'_>, is_hidden: fn(&str) -> bool) {
     let Tree::Map(fields) = tree else {
         *tree = Tree::Text(MASK.into());

@@ -259,7 +259,7 @@ mod tests {
 
     use sha2::{Digest as _, Sha256};
 
-    /// Otherwise the browser would discover and load the scripts sequentially.
+    /// The HTML must list every script, or the browser would discover and load them sequentially.
     #[test]
     fn the_page_names_all_scripts() {
         let [(_, _, html), ..] = super::FILES;

@@ -1,4 +1,4 @@
-//! Makes a table from changes that come in any order of their keys, with little memory.
+//! An external merge sort that builds a sorted table from unordered changes in bounded memory.
 //!
 //! ```text
 //! changes ──> sorted in memory ──when full──> runs, in one table ──merge──> the last change of each key

@@ -81,7 +81,7 @@ impl Store {
         self.member_hangs.notify_waiters();
     }
 
-    /// The user of the console, as far as it is known here.
+    /// Returns the configured user name, falling back to the client certificate's common name.
     pub(crate) fn user_name(&self) -> Option<String> {
         let of_certificate = Some(&*self.common_name).filter(|name| !name.is_empty());
         self.client.user_name().or(of_certificate).map(str::to_owned)

@@ -1,4 +1,4 @@
-//! Whether a text is JSON or YAML, and whether an edit breaks that.
+//! Detects JSON and YAML, and warns when an edit makes a value invalid.
 
 use saphyr_parser::{Event, Parser};
 use serde::de::IgnoredAny;

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, IntoInnerError, Write as _};
 use std::os::unix::fs::FileExt as _;
 
-/// Bytes of an offset.
+/// Size of one offset in the `ends` file.
 const END_BYTES: usize = size_of::<u64>();
 
 pub(crate) struct TableWriter {
@@ -28,7 +28,7 @@ impl TableWriter {
         Ok(Self { parts, ends, end: 0, rows: 0 })
     }
 
-    /// Adds a row. Its key must not be lower than that of the row before.
+    /// Appends a row. Keys must be pushed in non-decreasing order.
     pub(crate) fn push(&mut self, key: &[u8], row: &[u8]) -> io::Result<()> {
         for part in [key, row] {
             self.parts.write_all(part)?;

@@ -19,7 +19,7 @@ pub(crate) struct Time {
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct RevisionAtTime {
-    /// None if the backup begins later.
+    /// The revision, or `None` if the requested time is before the start of the backup.
     revision: Option<i64>,
     /// The backup's start or end time, if the requested time is outside that range.
     edge: Option<Millis>,
@@ -41,7 +41,7 @@ pub(crate) async fn moment(
     Time { time }: Time,
 ) -> Result<RevisionAtTime, StoreError> {
     let find = async move |backup: &etched_backup::Backup, timeline: &etched_backup::Timeline| {
-        // The page shows no other timeline.
+        // Search only the timeline that the console displays.
         let backup = backup.clone().select_timeline(&timeline.name.to_string())?;
         let (found, edge) = match backup.revision_at(time).await {
             Err(Error::BeforeBegin { begin }) => {
@@ -64,7 +64,7 @@ pub(crate) struct Revisions {
     revisions: Vec<i64>,
 }
 
-/// When the backup saw each of these revisions. Those that it has not seen are left out.
+/// Returns the time at which the backup received each revision. Revisions without a recorded time are omitted.
 ///
 /// # Errors
 /// [`StoreError`].

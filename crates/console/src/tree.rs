@@ -10,7 +10,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-/// Nested deeper than this, a value is shown as text. serde_json has the same limit.
+/// Maximum nesting depth, as in serde_json. Deeper values are shown as plain text.
 pub(crate) const DEPTH_MAX: usize = 127;
 /// Output size at which rendering stops. In a deep tree, indentation can take far more space than the items.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 16 << 20;
@@ -54,7 +54,7 @@ impl<'a> Deserialize<'a> for Fields<'a> {
 struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
 
 impl<'a> Tree<'a> {
-    /// Reads JSON. None if it is something else, or nested too deep.
+    /// Parses JSON. Returns `None` if the text is invalid or nested too deeply.
     pub(crate) fn from_json(text: &'a str) -> Option<Self> {
         Self::from_raw(serde_json::from_str(text).ok()?, 0)
     }
@@ -111,7 +111,7 @@ impl<'a> Tree<'a> {
         fields.iter_mut().find(|(other, _)| other == name).map(|(_, value)| value)
     }
 
-    /// Removes a field of a map, and says whether it was there.
+    /// Removes the field at `path`, and returns whether it existed.
     pub(crate) fn remove(&mut self, path: &[&str]) -> bool {
         let (Self::Map(fields), [name, below @ ..]) = (self, path) else { return false };
         let Some(index) = fields.iter().position(|(other, _)| other == name) else { return false };
@@ -227,7 +227,7 @@ fn write_delimited<'t, 'a: 't>(
     out.push(close);
 }
 
-/// A JSON string, which is also one in YAML.
+/// Quotes `text` as a JSON string, which is also valid YAML.
 fn quoted(text: &str) -> String {
     serde_json::to_string(text).expect("a text is always valid JSON")
 }

@@ -32,7 +32,7 @@ const NAMES_MAX: i64 = 2_000;
 pub(crate) struct Undelete {
     #[serde(flatten)]
     scan: Scan,
-    /// The revision of the cluster in the preview; 0 for its first page.
+    /// The cluster revision that the preview compares against, or 0 when requesting its first page.
     #[serde(default)]
     shown: i64,
 }
@@ -49,10 +49,10 @@ pub(crate) struct Undeleted {
     next: Option<Cursor>,
 }
 
-/// The next page of the preview. With `write`, its keys are created.
+/// Returns the next page of the preview. If `write` is set, also restores the keys on that page.
 ///
 /// # Errors
-/// [`StoreError`]. Some keys of the page may have been created before.
+/// [`StoreError`]. Some of the page's keys may already have been restored.
 pub(crate) async fn undelete(
     store: &Store,
     Undelete { scan, shown }: &Undelete,

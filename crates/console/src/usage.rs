@@ -38,7 +38,7 @@ struct Prefix {
     #[serde(skip)]
     is_folder: bool,
     keys: i64,
-    /// Bytes of the newest revisions, an estimate if there are more keys than samples.
+    /// Total size of the current keys and values. It is extrapolated if there are more keys than samples.
     bytes: i64,
     is_estimate: bool,
 }

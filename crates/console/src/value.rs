@@ -1,4 +1,4 @@
-//! The value of a key at a revision, and what differs between two of its values.
+//! Reads a key's value at a revision, and diffs its values at two revisions.
 
 use bytes::Bytes;
 use etched_proto::mvccpb::KeyValue;

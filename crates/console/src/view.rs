@@ -1,4 +1,4 @@
-//! A value as a text for the page: text, JSON, YAML or hexadecimal.
+//! Renders a value for display as text, JSON, YAML or a hex dump.
 
 use std::fmt::Write as _;
 use std::io::Read as _;
@@ -64,14 +64,14 @@ pub(crate) struct View {
     pub(crate) text: String,
     /// Whether `text` is truncated.
     pub(crate) is_cut: bool,
-    /// Whether the object has fields that were left out.
+    /// Whether the object has `managedFields`, which are omitted by default.
     pub(crate) has_managed: bool,
     /// Whether `text` is exactly the value, so that it can be changed and stored.
     pub(crate) is_exact: bool,
     /// The syntax of `text`, for highlighting.
     pub(crate) syntax: Option<Format>,
     pub(crate) is_secret: bool,
-    /// Whether the value is stored with gzip. Only hexadecimal shows the stored bytes.
+    /// Whether the stored value is gzip-compressed. All formats except hex show the decompressed bytes.
     pub(crate) is_gzip: bool,
 }
 
@@ -131,7 +131,7 @@ pub(crate) fn is_secret(stored: &[u8], has_secret_key: bool) -> bool {
     Content::detect(value).is_secret(value, has_secret_key)
 }
 
-/// The content of a value that is compressed with gzip.
+/// Decompresses a gzip value. Returns `None` if it is not valid gzip, or if the result is empty or too large.
 pub(crate) fn gunzip(value: &[u8]) -> Option<Vec<u8>> {
     let mut inner = Vec::new();
     let mut reader =
@@ -225,7 +225,7 @@ pub(crate) fn last_change(value: &[u8]) -> Option<Change> {
     changes.max_by(|a, b| a.time.cmp(&b.time))
 }
 
-/// 16 bytes in each line, with their offset and their ASCII characters.
+/// Formats a hex dump with 16 bytes per line, their offset and their ASCII characters.
 fn hex(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(16) * 78);
     for (line, chunk) in bytes.chunks(16).enumerate() {

@@ -25,7 +25,7 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Wraps `log` so that `text` is printed once the server is ready, regardless of the log level.
 pub(crate) fn when_ready(log: Dispatch, text: String) -> Dispatch {
-    // One waiting signal is enough: others are dropped.
+    // A capacity of one is enough, since further notifications can be dropped while one is pending.
     let (lines, logged) = mpsc::sync_channel(1);
     std::thread::spawn(move || {
         if logged.recv().is_ok() {
@@ -37,7 +37,7 @@ pub(crate) fn when_ready(log: Dispatch, text: String) -> Dispatch {
     Dispatch::new(BannerSubscriber { log, is_ready: AtomicBool::new(false), lines })
 }
 
-/// Passes events on to the log. From [`READY`] on, it signals each one.
+/// Forwards events to the log. Once [`READY`] has been logged, it also notifies the banner thread of each event.
 struct BannerSubscriber {
     log: Dispatch,
     is_ready: AtomicBool,
@@ -120,7 +120,8 @@ pub fn text(settings: &Settings) -> String {
     text
 }
 
-/// Names the default URL too, because `ETCDCTL_ENDPOINTS` may name another cluster.
+/// Builds an example etcdctl command. It always passes `--endpoints`, because `ETCDCTL_ENDPOINTS` may point to another
+/// cluster.
 fn example_command(url: &Url) -> String {
     format!("etcdctl --endpoints={} put greeting hello", url.as_str())
 }

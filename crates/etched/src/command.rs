@@ -80,9 +80,9 @@ fn abort_on_panic() {
 pub enum Plan {
     /// Print a text, and exit with code 0.
     Print {
-        /// To stdout.
+        /// The text for stdout.
         out: String,
-        /// To stderr.
+        /// The text for stderr.
         err: String,
     },
     /// Print the argument error and the usage, and exit with code 2.
@@ -98,7 +98,7 @@ pub enum Plan {
     },
 }
 
-/// Decides what is to be done; `arguments` start with the program's name.
+/// Decides what to do for these arguments, which start with the program name.
 pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
     let given = arguments.get(1..).unwrap_or_default();
     let mut values = Values::default();
@@ -142,7 +142,7 @@ pub fn plan(arguments: &[String], environment: &Environment) -> Plan {
     })
 }
 
-/// Why no server starts.
+/// A configuration error that prevents startup.
 #[derive(Debug)]
 enum Failure {
     UnexpectedArgument(String),
@@ -234,7 +234,7 @@ fn warn_of_deprecated(values: &Values) {
     }
 }
 
-/// Logs why no server starts, as etcd does.
+/// Logs a configuration error in the same way as etcd, and selects the exit code.
 fn refuse(arguments: &[String], failure: Failure) -> Plan {
     info!(args = ?arguments::without_secrets(arguments), "Running: ");
     warn!(error = %failure, hint = failure.hint(), "failed to verify flags");
@@ -243,7 +243,7 @@ fn refuse(arguments: &[String], failure: Failure) -> Plan {
             warn!(error = %failure, "advertise client URLs are not set");
             Plan::Refuse(1)
         }
-        // etcd panics.
+        // etcd panics in this case, which exits with code 2.
         Failure::Settings(SettingsError::LogLevel(_)) => Plan::Refuse(2),
         _ => Plan::Refuse(1),
     }

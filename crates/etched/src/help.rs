@@ -63,7 +63,7 @@ pub fn flags() -> String {
     text
 }
 
-/// The lines that scripts read versions from; etcd's own four come first.
+/// Returns the `--version` output. Scripts parse it, so etcd's four lines come first.
 pub fn version() -> String {
     let (os, arch) = platform();
     format!(

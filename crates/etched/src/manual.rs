@@ -5,7 +5,7 @@ use etched_cli::manual::Page;
 use crate::help;
 use etched_config::flags::{FlagSupport, GROUPS};
 
-/// The page of the server.
+/// Renders the `etched` man page.
 pub fn etched() -> String {
     let page = Page::new("etched", "an etcd-compatible key-value server")
         .section("SYNOPSIS")

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use signal_hook::consts::{SIGALRM, SIGIO, SIGUSR1, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ};
 use tracing::warn;
 
-/// Linux's number, which `signal_hook` does not name.
+/// The number of `SIGPWR` on Linux, which `signal_hook` does not define.
 const SIGPWR: i32 = 30;
 
 /// Go's runtime ignores these signals by default. Without a handler, they would terminate the process.

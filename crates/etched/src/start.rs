@@ -70,7 +70,7 @@ mod tests {
         let values = Values::default();
         let logging = settings::logging(&values).expect("the defaults");
         let command = Settings::new(&values, logging).expect("the defaults").config;
-        // The command spells out these two defaults of the library.
+        // The command sets these two values explicitly, while the library leaves them implicit.
         let mut library =
             Config { initial_cluster: command.initial_cluster.clone(), ..Config::default() };
         library.client_tls.info.min_version = Some(TlsVersion::Tls12);

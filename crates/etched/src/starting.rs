@@ -178,7 +178,7 @@ impl Fields {
         let user = values.text("discovery-user").split(':').next();
         self.add("discovery-user", user.unwrap_or_default());
         self.flags(values, ["downgrade-check-time", "max-learners"]);
-        // The stage that is in effect, whatever the flag says.
+        // Log the v2 deprecation stage that is actually in effect, regardless of the flag.
         self.add("v2-deprecation", "write-only");
     }
 

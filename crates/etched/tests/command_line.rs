@@ -1,4 +1,4 @@
-//! The command from outside: what it prints, what it logs and how it ends.
+//! Black-box tests of the `etched` binary: its output, log and exit code.
 //!
 //! Expected texts and exit codes were taken from etcd 3.7.1, except where a comment says otherwise.
 

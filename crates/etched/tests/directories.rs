@@ -178,7 +178,7 @@ fn a_changed_value_that_only_the_hash_shows_is_not_restored() {
     said(&directory, &format!("{line} --skip-hash-check"));
 }
 
-/// Prints what a command shows on a terminal; needs `script`, of util-linux.
+/// Runs a command on a pseudo-terminal and returns its output, or `None` if util-linux's `script` is unavailable.
 fn on_terminal(directory: &Path, line: &str) -> Option<String> {
     let tool = env!("CARGO_BIN_EXE_etchedutl");
     let mut command = Command::new("script");

@@ -49,7 +49,7 @@ fn fuzzed_config_files_are_settings_or_an_error() {
     });
 }
 
-/// Lines are arguments; those with `ETCD_` in front are variables.
+/// Each input line is an argument, or an environment variable if it starts with `ETCD_`.
 #[test]
 fn fuzzed_arguments_and_variables_are_settings_or_an_error() {
     let seeds = [

@@ -6,7 +6,7 @@ use etched_logging::{Format, Level, LogSubscriber, Options, Output};
 use serde_json::Value;
 use tracing::{debug, error, info, warn};
 
-/// The lines that `events` leave in a log of that level and format.
+/// Runs `events`, and returns the lines logged at this level and in this format.
 fn lines(level: Level, format: Format, events: impl FnOnce()) -> Vec<String> {
     let directory = tempfile::tempdir().expect("a temporary folder");
     let path = directory.path().join("log");
@@ -112,7 +112,7 @@ fn lines_below_the_level_are_left_out() {
 
 #[test]
 fn other_crates_are_heard_from_warnings_on() {
-    // This test is a crate of its own, so its own events are those of another crate.
+    // This test is compiled as a separate crate, so its events are filtered like those of a third-party crate.
     let lines = json(|| {
         debug!("debug");
         info!("info");

@@ -31,7 +31,7 @@ flags! {
 }
 
 flags! {
-    /// The flags for a command that gets its endpoints in another way.
+    /// TLS, login and timeout flags, for commands that take their endpoints from another flag.
     pub(crate) const CONNECTION;
 
     CA = "cacert", Text, "", "File of CA certificates used to verify the server";
@@ -56,13 +56,13 @@ flags! {
 
 pub(crate) const FLAGS: [Flag; 14] = concat_flags(&[&LOCATION, &CONNECTION]);
 
-/// The cluster that the flags name, or the one at etcdctl's default address.
+/// Returns the client configuration from the flags, falling back to etcdctl's default endpoint.
 pub(crate) fn client_config(given: &ParsedArguments) -> Result<ClientConfig, Failure> {
     explicit_client_config(given)?
         .map_or_else(|| client_config_for(given, ENDPOINTS.name, DEFAULT_ENDPOINT), Ok)
 }
 
-/// The cluster that the flags name; None without endpoints.
+/// Returns the client configuration from the flags, or `None` if they specify no endpoints.
 pub(crate) fn explicit_client_config(
     given: &ParsedArguments,
 ) -> Result<Option<ClientConfig>, Failure> {
@@ -137,7 +137,7 @@ fn flag_error(flag: &str, reason: &str) -> Failure {
     Failure::BadArguments(format!("--{flag}: {reason}"))
 }
 
-/// The value of a flag, or of etcdctl's variable for it.
+/// Returns a flag's value, falling back to its `ETCDCTL_` environment variable.
 fn value(given: &ParsedArguments, flag: &Flag) -> String {
     let variable = || format!("ETCDCTL_{}", flag.name.to_uppercase().replace('-', "_"));
     match given.text(flag) {
@@ -146,7 +146,7 @@ fn value(given: &ParsedArguments, flag: &Flag) -> String {
     }
 }
 
-/// Whether a flag is among the arguments, also with an empty value.
+/// Whether a flag was passed on the command line, even with an empty value.
 pub(crate) fn is_given(given: &ParsedArguments, flag: &Flag) -> bool {
     // No argument can contain this character.
     given.text(&Flag { default: "\0", ..*flag }) != "\0"
@@ -158,7 +158,7 @@ fn switch(given: &ParsedArguments, flag: &Flag) -> Result<Option<bool>, Failure>
     text.map(|text| parse_bool(&text).map_err(|_| wrong(&text))).transpose()
 }
 
-/// None for an empty value, and for 0.
+/// Parses a duration flag. Returns `None` if it is empty or zero.
 fn duration(given: &ParsedArguments, flag: &Flag) -> Result<Option<Duration>, Failure> {
     let text = value(given, flag);
     if text.is_empty() {
@@ -185,7 +185,7 @@ fn tls(given: &ParsedArguments, skip_verify: bool) -> Result<TlsInfo, Failure> {
     Ok(all)
 }
 
-/// Name and password, as etcdctl takes them.
+/// Returns the user name and password, parsed as etcdctl does.
 fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
     let user = value(given, &USER);
     let password = value(given, &PASSWORD);

@@ -113,7 +113,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     if path.ends_with(" cluster") {
         return cluster::run(command, &given);
     }
-    // A mistyped check of a backup, or a mistyped renewal, must not succeed.
+    // A typo in a subcommand such as `backup verify` or `cluster renew` must not exit successfully.
     if let (Some(word), name @ ("backup" | "cluster")) = (given.positionals.first(), command.name())
     {
         return Err(Failure::Command { name: format!("{word:?}"), who: format!("{TOOL} {name}") });

@@ -1,7 +1,6 @@
-//! `etchedutl console`: a page that shows the data of a running cluster.
+//! `etchedutl console`: serves a web UI for browsing a running cluster's data.
 //!
-//! The flags, and the variables `ETCDCTL_...` that stand for them, are etcdctl's. So a shell that is set up for etcdctl
-//! needs no flags here.
+//! It uses etcdctl's flags and `ETCDCTL_...` variables, so a shell that is set up for etcdctl needs no extra flags.
 
 use std::io::Write as _;
 use std::sync::Once;

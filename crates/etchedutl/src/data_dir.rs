@@ -1,6 +1,7 @@
-//! Checks that a data directory has a store, and names the right directory if the store is one level away.
+//! Checks that a data directory contains a database file, and suggests the right directory if the path is off by one
+//! level.
 //!
-//! Debian's etcd has its data in `/var/lib/etcd/default`, and most instructions say `/var/lib/etcd`.
+//! Debian's etcd keeps its data in `/var/lib/etcd/default`, while most instructions say `/var/lib/etcd`.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,7 @@ use crate::plain;
 /// A hint names at most this many directories.
 const NAMED_MAX: usize = 5;
 
-/// Fails with etcdutl's text if `data_dir` has no store. A hint may follow that text.
+/// Fails with etcdutl's error message, and possibly a hint, if `data_dir` contains no database file.
 pub(crate) fn require_store(data_dir: &Path) -> Result<(), String> {
     let store = store_file(data_dir);
     let Err(error) = store.metadata() else { return Ok(()) };
@@ -27,7 +28,7 @@ pub(crate) fn with_hint(message: String, data_dir: &Path) -> String {
     }
 }
 
-/// Names the subdirectories or the parent of `data_dir` that have a store, if it has none itself.
+/// If `data_dir` contains no database file, suggests the subdirectories or the parent that do.
 pub(crate) fn hint(data_dir: &Path) -> Option<String> {
     if store_file(data_dir).exists() {
         return None;

@@ -60,7 +60,8 @@ pub(crate) fn defragment(path: &Path, timeout: Option<Duration>) -> Result<(), E
 struct LockedDatabase {
     path: PathBuf,
     file: File,
-    /// False on a file system that cannot tell. NFS and SMB also deny a file lease for reasons of their own.
+    /// Whether this was the only open handle when the file was locked. False if the file system cannot tell; NFS and
+    /// SMB may deny a file lease for other reasons.
     was_only_handle: bool,
 }
 
@@ -95,8 +96,8 @@ impl LockedDatabase {
         let database = Database::open(&self.file)?;
         database.check()?;
         write_copy(&database, unfinished, &self.file.metadata()?)?;
-        // An etcd that was started meanwhile has opened this file and waits for its lock. After a rename, it would write
-        // to the deleted file, even if the lock were held during the rename.
+        // An etcd process that started during the copy has opened this file and is waiting for the lock. After a
+        // rename, it would write to the deleted file, even if the lock were held during the rename.
         if self.was_only_handle && !is_only_handle(&self.file) {
             return Err(Error::InUse);
         }

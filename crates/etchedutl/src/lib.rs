@@ -70,7 +70,7 @@ pub(crate) enum Failure {
     /// The arguments cannot be parsed. etcdutl prints the usage and repeats the error.
     #[error("Error: {error}\n{usage}\nError: {error}\n")]
     Arguments { error: ArgumentError, usage: String },
-    /// There is no such command; `who` has no subcommand of that name.
+    /// The command `who` has no subcommand called `name`.
     #[error(
         "Error: unknown command {name} for \"{who}\"\nRun '{who} --help' for usage.\nError: unknown command {name} for \"{who}\"\n"
     )]
@@ -87,7 +87,7 @@ pub(crate) enum Failure {
     /// The operation failed.
     #[error("Error: {0}\n")]
     Failed(String),
-    /// The report about a cluster that is not known to be healthy. It goes to the standard output.
+    /// The cluster is unhealthy or its health is unknown. The report is printed to stdout.
     #[error("{output}")]
     Unhealthy { output: String, code: u8 },
 }

@@ -54,7 +54,7 @@ pub(crate) fn hash_kv(given: &ParsedArguments, usage: String) -> Result<String, 
 
 /// Whether the file has the format of etcd's databases and snapshots, even if it is damaged.
 fn is_of_etcd(file: &Path) -> bool {
-    // A value in a store of etched can look like a meta page of bbolt.
+    // Rule out etched's format first, because a stored value can look like a bbolt meta page.
     if Offline::is_store(file).unwrap_or(true) {
         return false;
     }

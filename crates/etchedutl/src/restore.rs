@@ -61,7 +61,7 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     Ok(String::new())
 }
 
-/// The release of etcd that this value of `--to` names; None for etched.
+/// Parses the value of `--to` as an etcd release. Returns `None` for `etched`.
 pub(crate) fn release(given: &ParsedArguments, to: &str) -> Result<Option<Release>, Failure> {
     let refusal = match Release::parse(to) {
         None if to == "etched" => return Ok(None),
@@ -158,7 +158,7 @@ pub(crate) fn export_message(error: &ExportError) -> String {
     }
 }
 
-/// A log line with the fields of etcdutl, except those that only etcdutl has.
+/// Prints a log line with the same fields as etcdutl, omitting those that do not apply to etched.
 fn log(message: &str, plan: &Restore) {
     let snap = plan.data_dir.join("member").join("snap");
     let wal = plan.wal_dir.clone().unwrap_or_else(|| plan.data_dir.join("member").join("wal"));

@@ -12,7 +12,7 @@ pub(crate) struct Command {
     pub(crate) about: &'static str,
     pub(crate) flags: &'static [Flag],
     pub(crate) subcommands: &'static [Self],
-    /// The command takes one of these words.
+    /// The allowed values of the command's positional argument.
     pub(crate) valid_arguments: &'static [&'static str],
 }
 
@@ -102,7 +102,7 @@ impl Command {
         let own = if is_tool { &[self.flags, &GLOBAL].concat() } else { self.flags };
         text += &format!("\nFlags:\n{}", format_flags(own, Some(name)));
         if !is_tool {
-            // Commands that etcdutl lacks omit a flag that has no effect from their help.
+            // `--timeout` has no effect on commands that exist only in etchedutl, so their help omits it.
             let is_own = path.ends_with(" backup")
                 || path.ends_with(" cluster")
                 || path == TOOL && name == "status"

@@ -11,11 +11,11 @@ use super::rotate::Rotation;
 /// The flags of the audit log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditOptions {
-    /// Where its lines go.
+    /// The destinations of the audit log.
     pub outputs: Vec<Output>,
     /// Rotation of the files among the outputs.
     pub rotation: Rotation,
-    /// Prefixes of the keys that are left out.
+    /// Key prefixes to exclude from the audit log.
     pub excluded: Vec<String>,
 }
 

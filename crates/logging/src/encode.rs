@@ -99,7 +99,7 @@ fn logger<'a>(metadata: &Metadata<'a>) -> Option<&'a str> {
     (metadata.module_path() != Some(metadata.target())).then(|| metadata.target())
 }
 
-/// `server/listen.rs:12` for line 12 of `crates/server/src/listen.rs`; directory and file as zap has them.
+/// Formats the source location as zap does, such as `server/listen.rs:12` for line 12 of `crates/server/src/listen.rs`.
 pub(super) fn caller(metadata: &Metadata<'_>) -> String {
     let (Some(file), Some(line)) = (metadata.file(), metadata.line()) else {
         return String::new();
@@ -187,7 +187,7 @@ impl Visit for Fields {
     }
 }
 
-/// The strings in the debug form of a list of strings.
+/// Parses the `Debug` output of a list of strings. Returns `None` for any other text.
 fn string_list(text: &str) -> Option<Vec<String>> {
     if !text.starts_with('[') {
         return None;

@@ -31,7 +31,7 @@ pub use output::{Output, OutputError};
 pub use rotate::Rotation;
 pub use subscriber::{LogSubscriber, Options};
 
-/// How a line looks.
+/// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// One JSON object a line.

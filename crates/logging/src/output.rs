@@ -12,7 +12,7 @@ use super::journal::Journal;
 use super::rotate::{RotatingFile, Rotation};
 use etched_cli::go_values::{io_reason, quote};
 
-/// One place that every line goes to.
+/// A destination for log lines.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Output {
     /// Standard error.

@@ -21,13 +21,13 @@ use jiff::tz::TimeZone;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-/// The time in the name of an old file.
+/// The timestamp format in the names of rotated files.
 const BACKUP_TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S.%3f";
 
 /// When the log file is rotated, and which old files are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rotation {
-    /// Size above which a new file is begun. Default 100 MiB.
+    /// The file size at which the log is rotated. Defaults to 100 MiB.
     pub max_bytes: u64,
     /// Rotated files older than this are deleted. `None` means no age limit.
     pub max_age: Option<Duration>,

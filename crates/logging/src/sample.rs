@@ -15,7 +15,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// flood.
 const SLOTS: usize = 512;
 
-/// Counts lines by level and message. Concurrent lines may be counted one off, as in zap.
+/// Counts lines by level and message. As in zap, concurrent calls can make a count slightly inaccurate.
 pub(super) struct Sampler {
     slots: Vec<Slot>,
 }

@@ -19,7 +19,7 @@ use super::{Format, Level};
 pub struct Options {
     /// The minimum level that is logged.
     pub level: Level,
-    /// How lines look.
+    /// The format of each line.
     pub format: Format,
     /// The outputs. If the list is empty, all lines are discarded.
     pub outputs: Vec<Output>,
@@ -27,7 +27,7 @@ pub struct Options {
     pub rotation: Option<Rotation>,
 }
 
-/// Writes every event that passes level, origin and sampling to every output.
+/// A `tracing` subscriber that filters events by level and crate, samples repeated messages, and writes to all outputs.
 pub struct LogSubscriber {
     level: Level,
     format: Format,
@@ -67,7 +67,7 @@ impl Subscriber for LogSubscriber {
         if !metadata.is_event() || *metadata.level() > tracing::Level::DEBUG {
             return false;
         }
-        // An error event may turn out to be fatal.
+        // An error event may have a `level` field that raises it to fatal.
         let level = match Level::from_metadata(metadata) {
             Level::Error => Level::Fatal,
             level => level,

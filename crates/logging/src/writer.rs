@@ -24,12 +24,12 @@ use super::output::Sink;
 
 /// How long a caller waits for its line.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long a fatal line, or the end of the log, waits for the queued lines.
+/// Maximum time to wait for the queue to drain after a fatal line, or when the log is closed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum total size of the queued lines.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
-/// A line and what an output needs to know of it.
+/// An encoded log line, with the level and metadata that the journal needs.
 pub(super) struct Line {
     pub(super) level: Level,
     /// None for the warning about dropped lines.

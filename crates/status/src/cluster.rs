@@ -33,7 +33,7 @@ pub struct Cluster {
 #[derive(Debug)]
 pub struct Member {
     pub listed: pb::Member,
-    /// Empty if no URL was probed.
+    /// The probe that reached this member. Has default values if none of its URLs was probed.
     pub(crate) probe: Probe,
     /// Whether another server responds at its client URL.
     pub(crate) is_displaced: bool,
@@ -182,7 +182,7 @@ impl Cluster {
         self.voters() / 2 + 1
     }
 
-    /// The leader of the highest term.
+    /// Returns the leader reported by the member with the highest term, falling back to the metrics.
     pub(crate) fn leader(&self) -> Option<u64> {
         let statuses = self.members.iter().filter_map(Member::status).filter(|it| it.leader != 0);
         let leads = |it: &&Member| {
@@ -235,7 +235,7 @@ impl Cluster {
         (is_used && probe.span() >= HANG && !probe.hears(id)).then_some(LinkFault::Silent)
     }
 
-    /// The faults of the links to the member with this id, as the others see them.
+    /// Returns the link faults that the other members report for member `id`.
     pub(crate) fn faults_towards(&self, id: u64) -> Vec<LinkFault> {
         self.witnesses(id).filter_map(|other| self.link_fault(other, id)).collect()
     }

@@ -288,7 +288,7 @@ fn a_clock_is_reported_if_it_certainly_differs_from_most_others() {
         ([0, 0, 3600], 0, "clock-drift m3"),
         ([-3, 0, 0], 0, "clock-drift m1"),
         ([3600, 0, 3600], 0, "clock-drift m2"),
-        // This machine's clock, the rounding of the header, and slow responses.
+        // No drift is reported for a wrong local clock, rounding in the `Date` header, or slow responses.
         ([3600, 3600, 3600], 0, ""),
         ([0, 1, 0], 0, ""),
         ([0, 0, 4], 4, ""),

@@ -21,7 +21,7 @@ use crate::rules::{diagnose, is_calm};
 use crate::shell::Shell;
 use crate::text::printable;
 
-/// A cluster with any sign of a fault is observed for this long.
+/// How long a cluster is observed if it shows any sign of a fault.
 const WINDOW: Duration = Duration::from_millis(3500);
 const TICK: Duration = Duration::from_millis(50);
 /// Time that each prober waits for the previous one to log in before trying itself.

@@ -10,7 +10,7 @@ use etched_tls::Expiry;
 
 use crate::scrape::{ClockOffset, Sample, Scrape};
 
-/// A call, a link or a disk that is silent for this long counts as hanging.
+/// Time without progress after which an RPC, a peer link or a disk is considered hung.
 pub(crate) const HANG: Duration = Duration::from_secs(2);
 /// A call counts as paused if it takes this much longer than the fastest call. A throttled container waits up to 100
 /// ms.
@@ -105,7 +105,7 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Notes that `list` is the result of a linearizable read.
+    /// Records that `list` came from a linearizable read that ran from `began` to `ended`.
     pub(crate) fn confirm_list(&mut self, began: Instant, ended: Instant) {
         let ids: BTreeSet<u64> =
             self.list.iter().flat_map(|list| &list.members).map(|member| member.id).collect();
@@ -128,7 +128,7 @@ impl Probe {
         self.status.as_ref().map(|status| status.leader)
     }
 
-    /// A gRPC proxy lists itself, without an id.
+    /// Whether the endpoint is a gRPC proxy, which lists itself as a member with ID 0.
     pub(crate) fn is_proxy(&self) -> bool {
         self.list.as_ref().is_some_and(|list| list.members.iter().all(|member| member.id == 0))
     }
@@ -205,7 +205,7 @@ impl Probe {
         self.scrape().into_iter().flat_map(move |scrape| scrape.positive(name))
     }
 
-    /// The sample above zero whose label names this member.
+    /// Returns the positive sample of metric `name` whose `label` is the member ID `id`.
     pub(crate) fn about(&self, name: &'static str, label: &str, id: u64) -> Option<&Sample> {
         self.positive(name).find(|sample| sample.id(label) == Some(id))
     }

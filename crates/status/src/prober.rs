@@ -101,7 +101,7 @@ impl Prober {
         }
     }
 
-    /// Returns when the connection is lost.
+    /// Polls the endpoint until the connection is lost, and returns the error.
     async fn call(&self, mut channel: Channel) -> Error {
         self.update(|probe| {
             probe.is_connected = true;
@@ -191,7 +191,7 @@ impl Prober {
             match self.timed(|probe| &mut probe.local, self.status(channel)).await {
                 Ok(()) => {}
                 Err(error @ Error::Unavailable(_)) => return error,
-                // Some releases of etcd give the status only to root.
+                // Some etcd releases allow only root to call `Status`.
                 Err(_) => {
                     self.update(|probe| probe.local.error = None);
                     return pending().await;

@@ -101,7 +101,7 @@ impl Finding {
         }
     }
 
-    /// `predicate` continues a sentence that begins with the member.
+    /// Creates a finding whose summary is "Member", the member's name and ID, and then `predicate`.
     pub(crate) fn for_member(
         id: &'static str,
         severity: Severity,

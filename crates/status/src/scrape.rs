@@ -27,7 +27,8 @@ impl ClockOffset {
         Some(Self { min: since(received), max: since(sent) + 1.0 })
     }
 
-    /// Narrows the bounds with earlier ones, unless a clock was set in between.
+    /// Intersects these bounds with earlier ones. If they do not overlap, a clock has stepped, and the earlier bounds
+    /// are ignored.
     pub(crate) fn narrowed(self, earlier: Self) -> Self {
         match self.distance(earlier) > 0.0 {
             true => self,
@@ -67,7 +68,7 @@ impl Sample {
         Some(Self { name: name.to_owned(), labels: labels.to_owned(), value })
     }
 
-    /// Empty if there is no such label.
+    /// Returns a label's value, or an empty string if the label is absent.
     pub fn label(&self, name: &str) -> &str {
         let value =
             self.labels.split(',').find_map(|one| one.strip_prefix(name)?.strip_prefix("=\""));
@@ -80,7 +81,7 @@ impl Sample {
 }
 
 impl Scrape {
-    /// Skips lines that it does not understand, and the largest families.
+    /// Parses a `/metrics` response, skipping malformed lines and the largest metric families.
     pub fn parse(page: &str) -> Self {
         let is_skipped = |line: &str| {
             ["#", "grpc_server_handl", "grpc_server_msg", "go_"]

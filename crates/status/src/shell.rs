@@ -33,17 +33,18 @@ impl Shell {
         Self { variables: variables.collect() }
     }
 
-    /// One call of etcdctl or etchedutl. `endpoints` are separated by commas.
+    /// Builds a single etcdctl or etchedutl command. `endpoints` is a comma-separated list.
     pub fn command(&self, endpoints: &str, command: &str) -> String {
         format!("{} {command}", self.assignments(endpoints))
     }
 
-    /// Several calls. The subshell keeps the variables out of the user's shell.
+    /// Builds a sequence of commands. It runs in a subshell, so that the variables do not leak into the user's shell.
     pub(crate) fn script(&self, endpoints: &str, script: &str) -> String {
         format!("(export {}; {script})", self.assignments(endpoints))
     }
 
-    /// A domain for discovery would take precedence over the endpoints, so it is cleared.
+    /// Returns the variable assignments. `ETCDCTL_DISCOVERY_SRV` is cleared because it would take precedence over the
+    /// endpoints.
     fn assignments(&self, endpoints: &str) -> String {
         format!("ETCDCTL_ENDPOINTS={} ETCDCTL_DISCOVERY_SRV={}", quote(endpoints), self.variables)
     }

@@ -26,7 +26,7 @@ pub(crate) enum State<'c> {
     Down,
     Hangs,
     Repairing,
-    /// In standby, with the label of its reason.
+    /// The member is in standby. Holds the `reason` label of its state metric.
     Waiting(&'c str),
 }
 
@@ -89,7 +89,7 @@ impl<'c> State<'c> {
         let is_repairing = reported("etched_peer_repair_in_progress").is_some();
         let is_linked =
             is_heard && !has_exited || faults.is_empty() && cluster.witnesses(id).next().is_some();
-        // The only witness may be the one that is cut off.
+        // The only member that reports on this one may itself be partitioned.
         let is_doubtful = probe.url.is_empty()
             && cluster.leader().is_none()
             && cluster.stray_endpoints().next().is_none();
@@ -182,7 +182,8 @@ impl<'c> State<'c> {
     }
 }
 
-/// A transfer to a member that has disappeared counts as in flight until it times out.
+/// Whether a snapshot is being sent to the member. A working link is also required, because a transfer to a vanished
+/// member counts as in flight until it times out.
 pub(crate) fn gets_snapshot(cluster: &Cluster, member: &Member) -> bool {
     cluster.reported("etcd_network_snapshot_send_inflights_total", "To", member.id()).is_some()
         && cluster

@@ -126,7 +126,7 @@ fn a_leader_loses_packets_if_its_followers_pause_longer_than_itself() {
         ([&[228, 210], &[233, 231, 238, 187], &[263, 228, 353, 241]], "link-slow m1"),
         ([&[], &[262, 249], &[241, 183]], "link-slow m1"),
         ([&[], &[1478], &[236, 303]], "link-slow m1"),
-        // A load, an election, a defragmentation of each follower, and two pauses of one follower.
+        // No finding for high load, an election, a defragmentation of each follower, or two pauses on one follower.
         ([&[200, 300, 250], &[240, 330, 290], &[260, 350, 270]], ""),
         ([&[1200], &[1200, 200], &[1300]], ""),
         ([&[], &[900], &[900]], ""),
@@ -154,7 +154,7 @@ fn lost_segments_name_the_leader_only_if_all_its_links_lose_them() {
         (20, ["+2", "+1", "+1"], "link-slow m1"),
         (200, ["+1", "+20", "+20"], "link-slow m3"),
         (200, ["0", "0", "+20"], "link-slow m3"),
-        // Few segments, a small share, and losses before the observation.
+        // No finding for too few lost segments, a low loss rate, or losses before the observation.
         (20, ["0", "+3", "0"], ""),
         (9000, ["+50", "+50", "+50"], ""),
         (200, ["90", "90", "90"], ""),
@@ -235,7 +235,7 @@ fn a_name_cannot_control_a_terminal() {
     assert!(report.findings[0].summary.contains(shown));
 }
 
-/// Only the endpoint of the first member is given.
+/// Whether `separate-clusters` is reported when the user specifies only the first member's endpoint.
 fn are_separate(first: Probe, third: Probe) -> bool {
     let probes = [Probe { is_given: true, ..first }, serving(2, ""), third];
     found(&report("m", probes)).starts_with("separate-clusters")

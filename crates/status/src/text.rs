@@ -3,7 +3,8 @@
 /// Maximum number of characters shown of a string from the cluster.
 const CHARACTERS_MAX: usize = 300;
 
-/// Escapes what could control a terminal, begin a line, or change the direction of the text.
+/// Truncates `text`, and escapes characters that could control a terminal, start a new line or change the text
+/// direction.
 pub(crate) fn printable(text: &str) -> String {
     let escape = |letter: char| match letter {
         '"' | '\'' => letter.to_string(),
@@ -23,7 +24,7 @@ pub fn millis(seconds: f64) -> String {
     format!("{:.*} ms", usize::from(seconds < 0.01), seconds * 1000.0)
 }
 
-/// Writes seconds since 1970 as a time in UTC.
+/// Formats a Unix timestamp in UTC.
 pub fn date(seconds: i64) -> String {
     jiff::Timestamp::from_second(seconds)
         .map_or_else(|_| seconds.to_string(), |time| time.to_string())

@@ -8,7 +8,7 @@ use url::Url;
 use super::profile::read_profile;
 use super::variables::{Variables, check_name, endpoint, is_true, settings};
 
-/// The variables for the endpoint of S3. The first one that is set counts.
+/// Environment variables that set the S3 endpoint, in order of precedence.
 pub(super) const S3_ENDPOINTS: [&str; 3] =
     ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 /// Settings of a profile that need a program, a browser or a second login.
@@ -21,7 +21,7 @@ const UNSUPPORTED: [&str; 7] = [
     "source_profile",
     "credential_source",
 ];
-/// Settings of a profile that mean the same as their variable.
+/// Profile settings that map directly to the `AWS_` environment variable of the same name.
 const DIRECT_SETTINGS: [&str; 6] = [
     "ca_bundle",
     "request_checksum_calculation",
@@ -121,7 +121,7 @@ fn add_settings(env: &mut Variables, profile: &Variables) {
     }
 }
 
-/// Adds the credentials of a profile, unless the variables have some.
+/// Adds the profile's credentials, unless the environment already provides credentials.
 fn add_credentials(env: &mut Variables, name: &str, profile: &Variables) -> Result<(), String> {
     if env.contains_key("AWS_ACCESS_KEY_ID") {
         return Ok(());
@@ -170,12 +170,12 @@ fn region(env: &Variables) -> &str {
     env.get("AWS_REGION").or(env.get("AWS_DEFAULT_REGION")).map_or("us-east-1", String::as_str)
 }
 
-/// What follows `amazonaws.com` in the hosts of a region.
+/// Returns the suffix after `amazonaws.com` in the region's host names.
 fn domain_suffix(region: &str) -> &'static str {
     if region.starts_with("cn-") { ".cn" } else { "" }
 }
 
-/// The endpoint of STS, if `object_store` would choose a wrong one.
+/// Returns the STS endpoint for regions where the default of `object_store` is wrong.
 fn sts_endpoint(region: &str) -> Option<String> {
     let suffix = domain_suffix(region);
     (!suffix.is_empty()).then(|| format!("https://sts.{region}.amazonaws.com{suffix}"))
@@ -189,7 +189,7 @@ fn choose_host(env: &mut Variables, bucket: &str, mut is_virtual: bool) {
     let dual = if is_true(env, "AWS_USE_DUALSTACK_ENDPOINT") { ".dualstack" } else { "" };
     let china = domain_suffix(region);
     let mut endpoint = match env.get("AWS_ENDPOINT") {
-        // With this variable, the endpoint already has the bucket.
+        // When this variable is set, the endpoint already includes the bucket name.
         Some(_) if env.contains_key(VIRTUAL) => return,
         Some(given) => given.clone(),
         None if [fips, dual, china] == [""; 3] => return,

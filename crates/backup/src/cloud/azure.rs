@@ -1,4 +1,4 @@
-//! The settings of Azure's Blob Storage, by the names that Azure's own tools use.
+//! Configures Azure Blob Storage from the same environment variables as Azure's tools.
 
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use url::Url;
@@ -123,7 +123,7 @@ fn account_from_endpoint(endpoint: &str) -> Option<String> {
     in_path.or(url.host_str()?.split('.').next()).map(str::to_owned)
 }
 
-/// Sets the variables of `object_store` from those of Azure's tools.
+/// Translates the connection string and the Azure CLI variables into `object_store` variables.
 fn apply_connection_string(env: &mut Variables) -> Result<(), String> {
     let fields = parse_connection_string(&env.remove(CONNECTION_STRING).unwrap_or_default())?;
     for (variable, usual, field) in NAMES {
@@ -149,7 +149,7 @@ fn apply_connection_string(env: &mut Variables) -> Result<(), String> {
     Ok(())
 }
 
-/// The fields of a connection string, by their names in lower case.
+/// Parses a connection string into a map keyed by lowercase field name.
 fn parse_connection_string(connection: &str) -> Result<Variables, String> {
     let is_known = |(name, _): &(String, String)| {
         NAMES.iter().any(|(_, _, field)| field == name)

@@ -16,7 +16,7 @@ use url::Url;
 
 const TOKEN_PARAMETER: &str = "continuation-token";
 const TOKEN_ELEMENT: &str = "NextContinuationToken";
-/// The beginning of a token that stands for a marker.
+/// Prefix of a synthetic continuation token that wraps a v1 marker.
 const MARKER: &str = "etched-marker:";
 
 fn invalid(cause: impl Into<Box<dyn Error + Send + Sync>>) -> HttpError {
@@ -42,13 +42,13 @@ impl Signer {
     }
 }
 
-/// A request for a page.
+/// An S3 request for one page of a listing.
 pub(super) struct ListRequest {
     token: Option<String>,
 }
 
 impl ListRequest {
-    /// Replaces a token that stands for a marker. None if the request is of another kind.
+    /// Rewrites a request with a synthetic token to use the v1 marker. Returns `None` if it is not a list request.
     pub(super) async fn prepare(
         request: &mut HttpRequest,
         signer: &Signer,
@@ -69,7 +69,7 @@ impl ListRequest {
         Ok(Some(Self { token }))
     }
 
-    /// The page, with a token if it is not the last one.
+    /// Validates a page, and adds a synthetic continuation token if the page is truncated and has none.
     pub(super) fn checked_page(&self, page: Vec<u8>) -> Result<Vec<u8>, HttpError> {
         let mut page = String::from_utf8(page).map_err(invalid)?;
         // Stores have several names for the root element, such as ListBucketResult and ListObjectsV2Output.

@@ -8,13 +8,14 @@ use std::path::Path;
 
 use super::variables::Variables;
 
-/// A larger file is refused.
+/// Maximum size of a config file. Larger files are rejected.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Settings by the titles of their sections. An indented setting has a name such as `s3.endpoint_url`.
+/// Maps section names to their settings. Nested settings have dotted names such as `s3.endpoint_url`.
 type Sections = BTreeMap<String, Variables>;
 
-/// The name and the settings of the chosen profile, with those of its services. Only `default` may be absent.
+/// Returns the selected profile's name and settings, including its `services` section. A missing profile is an error
+/// unless it is `default`.
 pub(super) fn read_profile(env: &Variables) -> Result<(String, Variables), String> {
     let name =
         env.get("AWS_PROFILE").or(env.get("AWS_DEFAULT_PROFILE")).map_or("default", String::as_str);

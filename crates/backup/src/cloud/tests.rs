@@ -86,7 +86,7 @@ fn the_variables_of_azures_own_tools_work() {
     }
 }
 
-/// A setting of the store with this configuration file.
+/// Returns the S3 option `key` that results from an AWS config file containing `text`.
 fn with_file(text: &str, pairs: &[(&str, &str)], key: &str) -> Result<String, String> {
     let home = tempfile::tempdir().unwrap();
     std::fs::write(home.path().join("aws"), text).unwrap();

@@ -82,7 +82,8 @@ fn missing_roots_error(error: &HttpError) -> HttpError {
     HttpError::new_boxed(error.kind(), text.into())
 }
 
-/// None if the bundle cannot be used. The error of the usual client is reported then.
+/// Builds a client that trusts only `bundle`. Returns `None` if the bundle is unusable, in which case the default
+/// client's error is reported.
 fn bundle_client(bundle: &Path, options: &ClientOptions) -> Option<HttpClient> {
     let info = TlsInfo { trusted_ca_file: Some(bundle.to_owned()), ..TlsInfo::default() };
     let config = etched_tls::Client::new(&info, false).ok()?.config().ok()?;
@@ -104,7 +105,7 @@ fn bundle_client(bundle: &Path, options: &ClientOptions) -> Option<HttpClient> {
     builder.build().ok().map(HttpClient::new)
 }
 
-/// Reads a time such as `90s` or `2 min`. `object_store` gives its settings only as text.
+/// Parses a duration such as `90s` or `2 min`. `object_store` exposes its settings only as strings.
 fn parse_duration(text: &str) -> Option<Duration> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
     let seconds = match unit {

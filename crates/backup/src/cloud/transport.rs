@@ -25,7 +25,7 @@ const ATTEMPTS_MAX: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct Connector {
-    /// The file of certificates that the user has named.
+    /// The user-specified CA bundle.
     pub(super) bundle: Option<PathBuf>,
     pub(super) signer: Signer,
 }

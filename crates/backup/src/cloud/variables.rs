@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use url::Url;
 
-/// Variables or settings by their names, without empty ones.
+/// Environment variables or profile settings, keyed by name. Empty values are omitted.
 pub(super) type Variables = BTreeMap<String, String>;
 
 pub(super) fn is_true(env: &Variables, name: &str) -> bool {
     env.get(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// The variables with this prefix that the store knows.
+/// Returns the variables that start with `prefix` and are valid configuration keys for the store.
 pub(super) fn settings<'e, K: std::str::FromStr>(
     env: &'e Variables,
     prefix: &'e str,
@@ -37,7 +37,7 @@ pub(super) fn check_name(env: &Variables, name: &str) -> Result<(), String> {
     }
 }
 
-/// An endpoint as a URL. Without a scheme, it uses TLS.
+/// Normalises an endpoint to a URL. The scheme defaults to `https`.
 pub(super) fn endpoint(name: &str, value: &str) -> Result<String, String> {
     let text = if value.contains("://") { value.to_owned() } else { format!("https://{value}") };
     let is_usable = |url: &Url| {

@@ -16,9 +16,9 @@ use crate::names::{Base, Millis, TimelineName};
 use crate::repository::Repository;
 use crate::snapshot::BaseWriter;
 
-/// Changes of this size are read fast enough, however small the last base is.
+/// Minimum size of changes that triggers a new base. Smaller amounts replay quickly, however small the last base is.
 const CHANGED_BYTES_MIN: u64 = 16 << 20;
-/// After this time there is a new base, so that `prune` can remove older changes.
+/// Age at which a base is replaced, so that `prune` can remove older changes.
 const AGE_MAX: Millis = Duration::from_secs(24 * 3600).as_millis() as Millis;
 /// The pause after a base is this many times as long as the base took, and at least [`PAUSE_MIN`].
 const PAUSE_FACTOR: u32 = 20;
@@ -40,7 +40,7 @@ pub(super) struct StoredBase {
 #[derive(Debug, Default)]
 pub(super) struct BaseScheduler {
     last: Option<StoredBase>,
-    /// The triggers so far. The next field has their counts at the start of the last base.
+    /// The current trigger counts. `handled` holds the counts from when the last base was started.
     triggers: Triggers,
     handled: Triggers,
     /// Bytes of the changes that were stored since the last base.
@@ -78,7 +78,7 @@ impl BaseScheduler {
             .filter(|_| self.triggers.gaps == self.handled.gaps)
     }
 
-    /// Whether a new base is due or is being stored, for another reason than its age or size.
+    /// Whether a gap or a request is waiting for a new base, or a base is being stored.
     pub(super) fn is_pending(&self) -> bool {
         self.triggers != self.handled || self.running.is_some()
     }
@@ -94,13 +94,13 @@ impl BaseScheduler {
         self.not_before = None;
     }
 
-    /// Asks for a base after the usual pause, or at once.
+    /// Requests a new base, either after the usual pause or, with `at_once`, immediately.
     pub(super) fn request(&mut self, at_once: bool) {
         self.triggers.requests += 1;
         self.not_before = self.not_before.filter(|_| !at_once);
     }
 
-    /// Whether to store a base now.
+    /// Returns whether a base is due, and if so marks it as running.
     pub(super) fn try_start(&mut self, now: Millis) -> bool {
         let may_begin =
             self.running.is_none() && self.not_before.is_none_or(|time| time <= Instant::now());
@@ -127,7 +127,7 @@ impl BaseScheduler {
                 self.changed_bytes -= changed;
                 self.failures = 0;
                 let pause = PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR);
-                // There was a gap while this base was stored.
+                // Skip the pause if a gap occurred while this base was being stored.
                 self.revision().map_or(Duration::ZERO, |_| pause)
             }
             None => {
@@ -167,7 +167,7 @@ pub(super) async fn store_base(
     writer.set_fingerprint(fingerprint);
     match write_snapshot(&mut writer, &session, &began).await {
         Ok(stored) => Ok(stored),
-        // Otherwise a full disk would become fuller with each attempt.
+        // Discard the parts, or each failed attempt would use more space on a disk that is already full.
         Err(error) => Err((error, writer.discard().await.err())),
     }
 }
@@ -206,7 +206,7 @@ mod tests {
         bases.finish(stored(50));
         assert_eq!(bases.revision(), Some(50));
         assert!(!bases.try_start(0));
-        // Also if nothing has changed since.
+        // A gap requires a new base even if nothing has changed since.
         bases.record_gap();
         assert!(bases.revision().is_none() && bases.try_start(0));
     }

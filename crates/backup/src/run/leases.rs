@@ -16,7 +16,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A client may revoke a lease and grant another one with the same id, so TTLs are forgotten after this time.
 const CACHE_TTL: Duration = Duration::from_secs(30);
 
-/// The leases of a timeline.
+/// Caches the granted TTLs of leases while a timeline is written.
 #[derive(Default)]
 pub(super) struct LeaseTtlCache {
     known: HashMap<i64, i64>,
@@ -26,7 +26,7 @@ pub(super) struct LeaseTtlCache {
 }
 
 impl LeaseTtlCache {
-    /// Adds the TTLs of the leases that the collected changes have.
+    /// Looks up the TTLs of the leases in the buffered changes, and adds them to `writer`.
     pub(super) async fn add(&mut self, writer: &mut Writer, session: &Session) {
         if self.known_since.is_none_or(|since| since.elapsed() > CACHE_TTL) {
             self.known.clear();

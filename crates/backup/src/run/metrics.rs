@@ -15,7 +15,7 @@ use crate::names::now;
 
 const METRICS_TYPE: &str = "text/plain; version=0.0.4";
 
-/// A number that other tasks read.
+/// An atomic counter or gauge.
 #[derive(Debug, Default)]
 pub(super) struct Metric(AtomicI64);
 
@@ -47,7 +47,7 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
-    /// Notes how far the backup is.
+    /// Updates the progress gauges from the active timeline.
     pub(super) fn update(&self, writing: &ActiveTimeline) {
         if !writing.writer.has_changes() && writing.bases.revision().is_some() {
             self.stored_until.set(writing.writer.until());

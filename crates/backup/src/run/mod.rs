@@ -77,7 +77,7 @@ pub struct Settings {
     pub retention: Option<Retention>,
 }
 
-/// The reason why a backup has ended.
+/// An error that stops a running backup.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     #[error(transparent)]
@@ -161,7 +161,7 @@ struct WatchSession {
     positions: JoinSet<Result<Position, ClusterError>>,
     states: JoinSet<Result<State, ClusterError>>,
     state_requested_at: Option<Instant>,
-    /// Ticks since the last response of the watch.
+    /// Number of ticks since the last watch response.
     idle_ticks: u32,
 }
 
@@ -243,7 +243,7 @@ impl<'t> BackupRunner<'t> {
         }
     }
 
-    /// Stores the changes of a connection that has ended. They may be the last ones of a cluster that is lost.
+    /// Stores the buffered changes after a connection ends. If the cluster is lost, they may be its final changes.
     async fn store_collected(&mut self) {
         let writing = self.writing.as_mut().filter(|writing| writing.writer.has_changes());
         let Some(writing) = writing else { return };
@@ -313,7 +313,7 @@ impl<'t> BackupRunner<'t> {
         (self.log)(&format!("the last changes of users and roles may not be stored: {reason}"));
     }
 
-    /// Stores what one connection reports, until an error or a step of the clock.
+    /// Connects and backs up the cluster's changes until an error occurs or the system clock steps.
     async fn follow(&mut self) -> Result<(), RunError> {
         let mut following = self.connect().await?;
         let mut tick = interval(TICK);
@@ -335,7 +335,7 @@ impl<'t> BackupRunner<'t> {
             let due = if let Event::Tick(due) = &event { Some(*due) } else { None };
             self.handle(event, &mut following).await?;
             if due.is_some_and(|due| due.elapsed() > TICK / 2) {
-                // However slow the repository is, the watch is read between two pieces.
+                // Delay the next tick, so that the watch is read between two pieces even if the repository is slow.
                 tick.reset_after(TICK / 2);
             }
             let writing = self.writing.as_ref().expect("it has begun");
@@ -425,7 +425,7 @@ impl<'t> BackupRunner<'t> {
         })
     }
 
-    /// Chooses where the changes of this cluster go.
+    /// Keeps the active timeline if the cluster's history still matches it. Otherwise opens or starts another timeline.
     async fn select_timeline(
         &mut self,
         session: &Session,
@@ -480,7 +480,7 @@ impl<'t> BackupRunner<'t> {
         }
     }
 
-    /// Whether the clock was set since the last call.
+    /// Returns whether the system clock has stepped since the last call, and logs the step if so.
     fn check_clock_step(&mut self) -> bool {
         let Some(step) = self.clock.detect_step() else { return false };
         let seconds = (step.abs() + 500) / 1000;
@@ -495,7 +495,7 @@ impl<'t> BackupRunner<'t> {
         true
     }
 
-    /// Notes that the cluster has no changes before `oldest`.
+    /// Records and logs a gap: the cluster has compacted the revisions before `oldest`.
     fn on_gap(&mut self, oldest: i64) {
         let Some(writing) = &mut self.writing else { return };
         let first = writing.writer.end().main;
@@ -513,7 +513,7 @@ impl<'t> BackupRunner<'t> {
         ));
     }
 
-    /// Stores the collected changes. They stay in the writer if that fails.
+    /// Stores the buffered changes if a piece is due. On failure, they stay in the writer.
     async fn save(&mut self, session: &Session) {
         let interval = self.interval;
         match self.writing().save(session, interval).await {
@@ -566,7 +566,7 @@ impl WatchSession {
     }
 }
 
-/// The response to a request of [`WatchSession::send_due_requests`].
+/// Unwraps the result of a task spawned by [`WatchSession::send_due_requests`].
 fn flatten_join_result<T>(
     joined: Result<Result<T, ClusterError>, tokio::task::JoinError>,
 ) -> Result<T, RunError> {

@@ -21,7 +21,7 @@ use crate::snapshot::base_name;
 use crate::timeline::Timeline;
 use crate::writer::Writer;
 
-/// What the backup knows of the end of a timeline.
+/// The state at the end of a timeline, for comparison with a live cluster.
 pub(super) struct TimelineEnd<'e> {
     /// The position after the last change.
     pub(super) revision: Revision,
@@ -180,7 +180,8 @@ async fn try_resume(
     let base_fingerprint = base.as_ref().and_then(|(_, content)| content.fingerprint.as_ref());
     let noted = timeline.last_noted().map(|last| Revision::start_of(last + 1));
     let end = TimelineEnd {
-        // Pieces without a base count too: a later base must not adopt those of another history.
+        // Include pieces that have no base, so that a later base cannot be combined with pieces from a different
+        // history.
         revision: timeline
             .moments()
             .map(|moment| moment.end)
@@ -199,7 +200,7 @@ async fn try_resume(
     else {
         return Ok(None);
     };
-    // Without a base, the changes until now are of no use.
+    // Without a base, earlier changes cannot be restored, so start at the current revision.
     let start = timeline.end().unwrap_or(Revision::start_of(now.revision + 1));
     let until = timeline.spans().last().map_or(now.time, |span| span.until);
     let has_stepped = until > now.time + STEP_MIN;
@@ -243,7 +244,7 @@ async fn last_piece(repository: &Repository, timeline: &Timeline) -> Result<Piec
             .map(|fingerprint| PieceContent { fingerprint, ..PieceContent::default() }),
     };
     match content {
-        // Another writer has just merged the piece, so it follows the cluster.
+        // Another writer has just merged the piece, which shows that it is still backing up the cluster.
         Err(Error::Missing { .. }) => Ok(PieceContent::default()),
         content => content,
     }

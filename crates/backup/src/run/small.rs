@@ -8,10 +8,10 @@ use crate::timeline::Timeline;
 /// Number of pieces merged into one: first a minute's worth, then an hour's worth.
 const MERGE_FAN_IN: usize = 60;
 const LEVELS: usize = 2;
-/// A piece of an earlier run that is shorter than this is merged.
+/// Pieces left by an earlier run are merged if they cover less time than this.
 const SMALL_PIECE_DURATION: Millis = Duration::from_secs(60).as_millis() as Millis;
 
-/// Pieces by how often they were merged, in ascending order.
+/// Pieces awaiting a merge, grouped by how many times they have been merged, and sorted within each level.
 #[derive(Debug, Default)]
 pub(super) struct SmallPieces {
     levels: [Vec<Piece>; LEVELS],
@@ -44,7 +44,8 @@ impl SmallPieces {
         Some((level, std::mem::take(&mut self.levels[level])))
     }
 
-    /// Adds the result of a merge. After an error there is none, and the next run of the backup tries again.
+    /// Queues the output of a merge at the next level. After an error `merged` is empty, and the next run of the backup
+    /// retries.
     pub(super) fn finish_merge(&mut self, level: usize, merged: Vec<Piece>) {
         self.is_merging = false;
         if let Some(next) = self.levels.get_mut(level + 1) {

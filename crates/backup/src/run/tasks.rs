@@ -1,6 +1,6 @@
-//! The work of a running backup that must not delay a change: bases, merges, checks and the removal of old data.
+//! Background tasks of a running backup: bases, merges, checks and pruning. They must not delay the storing of changes.
 //!
-//! Each failure is reported and counted, and the work is tried again later.
+//! Each failure is logged and counted, and the task is retried later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,11 +25,11 @@ use crate::repository::Repository;
 use crate::snapshot::parts_directory;
 use crate::timeline::Timeline;
 
-/// Time between two checks that the repository has what a restore needs.
+/// Interval between checks that the repository contains all objects needed for a restore.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Time between two removals of old data.
+/// Interval between pruning runs.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
-/// Nothing is removed for this long after a step of the clock. A clock that is far ahead makes everything look old.
+/// How long pruning is suspended after a clock step. A clock that is far ahead makes all data look expired.
 const PRUNE_PAUSE: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Tasks {
@@ -71,7 +71,7 @@ impl Tasks {
         }
     }
 
-    /// Ends the tasks of a timeline.
+    /// Cancels all running tasks.
     pub(super) fn abort(&mut self) {
         self.running = JoinSet::new();
         self.next_check = Some(Instant::now());
@@ -269,7 +269,7 @@ async fn check_written(
     Ok(has_state)
 }
 
-/// Removes the states and the pieces without changes that have this revision and a time in the future.
+/// Deletes the states and empty pieces at `revision` whose timestamps are in the future.
 async fn remove_future(
     repository: &Repository,
     name: TimelineName,

@@ -38,18 +38,18 @@ pub(super) struct ActiveTimeline {
     pub(super) key_hashes: Option<KeyHashes>,
     /// Whether the cluster has compacted the next changes.
     pub(super) has_gap: bool,
-    /// Whether the clock was set after the last collected change.
+    /// Whether the system clock stepped after the last buffered change.
     pub(super) has_clock_step: bool,
     /// Decreases only if the cluster is restored from a snapshot.
     pub(super) raft_term: u64,
     /// The number of consecutive reads of the key hashes that a compaction has interrupted.
     overtaken: u32,
     leases: LeaseTtlCache,
-    /// What [`store_end_note`](Self::store_end_note) has stored last.
+    /// The last note written by [`store_end_note`](Self::store_end_note).
     noted: Option<Note>,
     /// When the last piece was stored; None if the next one must not wait.
     saved_at: Option<Instant>,
-    /// The last known revision of the cluster, and how often the watch has reported an earlier one since it had an event.
+    /// The cluster's last known revision, and the number of progress notifications below it since the last watch event.
     lagging: (i64, u32),
 }
 
@@ -98,7 +98,7 @@ impl ActiveTimeline {
         Ok(())
     }
 
-    /// Continues after changes that the cluster has compacted.
+    /// If there is a gap, records it and restarts the writer at the cluster's current revision.
     pub(super) async fn resume_after_gap(
         &mut self,
         repository: &Repository,
@@ -114,7 +114,8 @@ impl ActiveTimeline {
         Ok(())
     }
 
-    /// Notes that the revisions after the collected ones are compacted, and were not lost by the repository.
+    /// Writes a `Skipped` note, recording that the next revisions were compacted by the cluster and not lost by the
+    /// repository.
     pub(super) async fn store_skipped_note(
         &self,
         repository: &Repository,
@@ -147,14 +148,14 @@ impl ActiveTimeline {
         }
     }
 
-    /// Returns the revision from which the next watch must report.
+    /// Flushes the writer, and returns the start revision for the next watch.
     pub(super) async fn begin_watch(
         &mut self,
         session: &Session,
         at: &Observation,
     ) -> Result<i64, Error> {
         self.save_now(session).await?;
-        // Whether there was a pause is known when the revision of the cluster has arrived.
+        // Whether to record a pause is decided once the watch reaches the cluster's current revision.
         let first = self.writer.begin_watch(self.writer.until()).await?;
         self.writer.await_revision(at.revision, at.time);
         self.lagging = (at.revision, 0);
@@ -162,7 +163,7 @@ impl ActiveTimeline {
         Ok(first)
     }
 
-    /// Collects the events of a response of the watch.
+    /// Buffers the events of a watch response.
     pub(super) fn add(&mut self, response: WatchBatch) -> Result<(), Error> {
         let WatchBatch { events, earlier, is_complete, revision } = response;
         if earlier.is_some() && earlier != self.writer.last_change {
@@ -189,7 +190,7 @@ impl ActiveTimeline {
         added
     }
 
-    /// Whether the member of the watch is behind the cluster, and does not catch up.
+    /// Whether the member that serves the watch is behind the cluster and not catching up.
     pub(super) fn is_lagging(&self) -> bool {
         self.lagging.1 >= LAGGING_MAX && self.lagging.0 >= self.writer.end().main
     }
@@ -216,7 +217,7 @@ impl ActiveTimeline {
     ) -> Result<bool, Error> {
         let is_idle = !self.writer.has_changes() && self.leases.pending.is_empty();
         let interval = if is_idle { interval.max(IDLE_INTERVAL) } else { interval };
-        // A short lease may have ended before the next piece.
+        // Look up TTLs now, because a short lease may expire before the next piece is due.
         self.leases.add(&mut self.writer, session).await;
         let is_due =
             self.writer.is_full() || self.saved_at.is_none_or(|saved| saved.elapsed() >= interval);

@@ -19,7 +19,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Changes some keys in transactions of up to four changes. The same number gives the same cluster.
+    /// Generates a deterministic history up to revision `revisions`, with up to four changes per transaction.
     pub(super) fn new(revisions: i64) -> Self {
         let mut cluster = Self { revisions: Vec::new() };
         let mut keys: BTreeMap<Bytes, KeyValue> = BTreeMap::new();

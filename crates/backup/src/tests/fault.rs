@@ -12,11 +12,11 @@ use object_store::{
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 
-/// A directory that stores only this many objects.
+/// A local object store that fails after a given number of writes.
 #[derive(Debug)]
 pub(super) struct Killed {
     pub(super) directory: LocalFileSystem,
-    /// Objects that may still be stored.
+    /// Number of writes remaining.
     pub(super) left: AtomicUsize,
     /// Whether the last object is stored although its writer gets an error.
     pub(super) stores_last: bool,

@@ -34,7 +34,7 @@ fn piece(start: i64, end: i64) -> Piece {
 fn fuzzed_objects_have_the_length_that_they_name_or_are_refused() {
     let contents = [&b""[..], b"abc", &b"a value, ".repeat(50)];
     let seeds = contents.map(|content| pack(content).unwrap());
-    // Four bytes of zstd can stand for 128 KiB, and a growing vector takes up to three times its contents.
+    // Four bytes of zstd can expand to 128 KiB, and a growing vector uses up to three times the size of its contents.
     target("objects").seeds(seeds).bytes_max(512).memory(256 << 10, 96 << 10).run(|input| {
         let plain = unpack(input).map_or_else(|reason| outcome(&reason), |_| 1);
         let Some(covered) = input.get(16..).filter(|covered| covered.len() >= 4) else {
@@ -69,7 +69,7 @@ fn fuzzed_pieces_have_changes_without_a_gap_or_are_refused() {
         State { revision: 9, members: vec![Default::default()], ..State::default() }
             .encode_to_vec(),
     ];
-    // Two bytes can stand for an event.
+    // An event can be encoded in as few as two bytes.
     target("pieces").seeds(seeds).memory(64 << 10, 1024).run(|input| {
         let others = [BaseContent::decode(input).is_ok(), State::decode(input).is_ok()];
         let memory = EncodedPiece::decode(input).and_then(|piece| piece.memory());
@@ -89,7 +89,7 @@ fn fuzzed_pieces_have_changes_without_a_gap_or_are_refused() {
     });
 }
 
-/// The names of one kind in a text, which has a name in each line.
+/// Parses each line of `text` as a name of type `T`, and returns the valid ones, sorted.
 fn names<T: FromStr + Ord>(text: &str) -> Vec<T> {
     let mut names: Vec<T> = text.lines().filter_map(|line| line.parse().ok()).collect();
     names.sort_unstable();

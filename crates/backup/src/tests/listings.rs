@@ -1,4 +1,4 @@
-//! Listings that lack objects, or that are out of date.
+//! Tests with incomplete or stale listings.
 
 use std::fmt;
 use std::fs::{File, remove_file};
@@ -89,7 +89,7 @@ impl ObjectStore for Hiding {
     }
 }
 
-/// The time of a revision. A day has two.
+/// Returns a revision's timestamp, at two revisions per day.
 fn at(revision: i64) -> Millis {
     time(0) + revision * 12 * 3_600_000
 }
@@ -136,7 +136,7 @@ fn prune_removes_nothing_because_listings_lack_something() {
         let mut patterns =
             ["/bases/", "/base", "/changes/", "/notes/", "/snapshots/"].map(str::to_owned).to_vec();
         for timeline in open(&repository).await.0.timelines {
-            // The name of a base hides its note too.
+            // A note's name contains its base's name, so this pattern hides both.
             patterns.extend(timeline.bases.iter().map(ToString::to_string));
             patterns.extend(timeline.pieces.iter().map(ToString::to_string));
         }

@@ -1,4 +1,4 @@
-//! Lost objects are noticed, and objects that were pruned or never stored are not called lost.
+//! Tests that lost objects are detected, and that pruned or never stored objects are not reported as lost.
 
 use std::fs::{remove_dir_all, remove_file};
 
@@ -116,7 +116,7 @@ fn a_writer_that_goes_on_during_the_check_has_lost_nothing() {
         write_base(&repository, &cluster, 30, 10).await.unwrap();
         let (backup, mut listed) = open(&repository).await;
         merge(&repository, NAME, &listed.pieces).await.unwrap();
-        // The list has missed both this piece and the merged one.
+        // Simulate a listing that missed both this piece and the merged one.
         listed.pieces.remove(1);
         write_changes(&mut writer, &cluster, 40, 2).await.unwrap();
         note(&repository, &writer).await;

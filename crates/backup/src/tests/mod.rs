@@ -57,8 +57,8 @@ async fn write_base(
     base.finish(revision, time(revision)).await.map(drop)
 }
 
-/// Writes the changes up to `last`, some revisions in each piece. The number of events in a response of the watch is
-/// `response`, so that some pieces end within a revision. Returns the last revision that was surely stored.
+/// Writes the changes up to `last`, with several revisions per piece. Each watch response has `response` events, so
+/// that some pieces end in the middle of a revision.
 async fn write_changes(
     writer: &mut Writer,
     cluster: &Cluster,
@@ -109,7 +109,7 @@ fn every_revision_since_the_first_base_is_restored_as_it_was() {
     let cluster = Cluster::new(200);
     run(async {
         write_base(&repository, &cluster, 60, 30).await.unwrap();
-        // Two writers with other pieces, and one that begins at a later base.
+        // Use two writers with different piece boundaries, and a third that starts at a later base.
         for (start, response) in [(61, 3), (61, 4), (121, 7)] {
             let start = Revision::start_of(start);
             let mut writer = Writer::new(repository.clone(), NAME, start, time(start.main - 1));
@@ -157,7 +157,7 @@ fn a_key_has_all_its_changes_also_those_that_the_cluster_has_compacted() {
     });
 }
 
-/// Writes until the store stops. Returns the position after the last change that was surely stored.
+/// Writes until the store fails. Returns the position after the last change that is known to be stored.
 async fn write_until_killed(
     repository: &Repository,
     cluster: &Cluster,
@@ -238,7 +238,7 @@ fn damage_is_named_and_a_missing_piece_ends_what_can_be_restored() {
         let sound = std::fs::read(&pieces[1]).unwrap();
         let mut damaged = sound.clone();
         damaged[sound.len() / 2] ^= 1;
-        // The second is a copy that ended early, the third is the piece under the name of another one.
+        // Try a corrupt piece, a truncated piece, and a valid piece stored under another piece's name.
         for wrong in
             [damaged, sound[..sound.len() - 1].to_vec(), std::fs::read(&pieces[0]).unwrap()]
         {
@@ -287,7 +287,7 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
             let mut writer =
                 Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
             write_changes(&mut writer, &cluster, 60, 2).await.unwrap();
-            // A pause, which must stay visible.
+            // Insert a pause, which merging must preserve.
             writer.begin_watch(time(65)).await.unwrap();
             write_changes(&mut writer, &cluster, 80, 2).await.unwrap();
             let (backup, before) = open(&repository).await;
@@ -339,7 +339,7 @@ fn a_time_has_the_revision_that_was_the_last_one_then() {
             writer.add(cluster.events(revision), true, time(revision)).unwrap();
         }
         writer.advance_time(time(45));
-        // Nothing watches for the time of five revisions. Then they arrive together.
+        // No watch runs while five revisions are written. They then arrive in one batch.
         assert_eq!(writer.begin_watch(time(50)).await.unwrap(), 41);
         let missed = (41..=50).flat_map(|revision| cluster.events(revision)).collect();
         writer.add(missed, true, time(50) + 1).unwrap();

@@ -1,4 +1,4 @@
-//! Which timeline and which revision a reader gets.
+//! Tests which timeline and revision are selected for a given time.
 
 use etched_mvcc::Revision;
 use etched_proto::mvccpb::event::EventType;
@@ -35,7 +35,7 @@ fn changes_that_arrive_late_belong_to_a_pause_however_many_pieces_they_need() {
         writer.add(cluster.events(21), true, time(21)).unwrap();
         writer.save().await.unwrap();
         assert!(!writer.is_late(time(22)) && writer.is_late(time(40)));
-        // The watch needs the time of five more revisions for those up to 40.
+        // The watch lags: revisions up to 40 arrive only at the time of revision 45.
         writer.await_revision(40, time(40));
         for revision in 22..=45 {
             writer.add(cluster.events(revision), true, time(45)).unwrap();

@@ -69,7 +69,7 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
         writer.add_lease(2, 600);
         writer.save().await.unwrap();
         let (backup, timeline) = open(&repository).await;
-        // Before the base, at it, where the snapshot already has later revisions, and at the end.
+        // Restore before the base, at the base, within the snapshot's extra revisions, and at the end.
         for revision in [30, 45, 60, 62, 120] {
             let out = tempfile::tempdir().unwrap();
             let plan = plan(out.path());

@@ -43,7 +43,7 @@ pub struct CompletionContext {
 /// How the value of a flag is completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValueHint {
-    /// No value.
+    /// The flag takes no value.
     Nothing,
     /// The path of a directory.
     Directory,
@@ -56,7 +56,7 @@ pub enum ValueHint {
 }
 
 impl Tool {
-    /// The script for a shell, if there is one.
+    /// Returns the completion script for `shell`, or `None` if the shell is unsupported.
     pub fn script(&self, shell: &str) -> Option<String> {
         match shell {
             "bash" => Some(bash::script(self)),

@@ -37,7 +37,7 @@ pub fn for_value(flag: &Flag, value: &str) -> Option<String> {
     }
 }
 
-/// The bytes of a size such as `8GB` or `1.5 Mi`. The units are powers of 1024, as in etcd's own limits.
+/// Parses a size such as `8GB` or `1.5 Mi` into bytes. Units are powers of 1024, as in etcd's limits.
 fn parse_size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|letter: char| letter.is_ascii_alphabetic())?);
     let unit = unit.to_ascii_lowercase();

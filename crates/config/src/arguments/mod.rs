@@ -9,7 +9,7 @@ use crate::flags::{Flag, Kind, find};
 use crate::values::{ValueOrigin, Values};
 use etched_cli::go_values::{ValueError, quote};
 
-/// An argument cannot be read; exit code 2.
+/// An invalid command-line argument. The process exits with code 2.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ArgumentError {
     /// Three dashes, or a dash without a name.
@@ -18,16 +18,16 @@ pub enum ArgumentError {
     NotDefined(String),
     /// The flag needs a value, but is the last argument.
     NeedsArgument(String),
-    /// Its value is of the wrong kind.
+    /// The flag's value cannot be parsed.
     InvalidValue {
         /// The flag.
         flag: &'static Flag,
-        /// What was given.
+        /// The value as given.
         value: String,
-        /// What is wrong with it.
+        /// Why the value is invalid.
         reason: ValueError,
     },
-    /// It is not UTF-8.
+    /// The argument is not valid UTF-8.
     Encoding(String),
     /// Not an error: the user asked for help.
     Help,

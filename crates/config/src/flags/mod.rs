@@ -14,13 +14,13 @@ mod security;
 pub struct Flag {
     /// Name without dashes.
     pub name: &'static str,
-    /// Where help shows it.
+    /// The section of `--help` that lists the flag.
     pub group: Group,
     /// The type of its value.
     pub kind: Kind,
-    /// Its default, as it would be written.
+    /// The default value, in command-line syntax.
     pub default: &'static str,
-    /// What it is for, in one sentence.
+    /// The flag's help text.
     pub help: &'static str,
     /// Its dotted key in a config file, or `None` if a config file cannot set it.
     pub yaml: Option<&'static str>,
@@ -31,19 +31,19 @@ pub struct Flag {
 /// A group of flags in help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Group {
-    /// Not about the server.
+    /// Flags that control the command itself, such as `--version`.
     General,
-    /// This member.
+    /// Settings of the local member.
     Member,
-    /// Its cluster.
+    /// Cluster bootstrap and membership.
     Clustering,
-    /// Certificates and who may connect.
+    /// TLS and connection security.
     Security,
-    /// Users.
+    /// Authentication.
     Auth,
     /// Metrics and profiles.
     Monitoring,
-    /// The log.
+    /// The server log.
     Logging,
     /// The audit log. etcd does not have these flags.
     Audit,
@@ -57,7 +57,7 @@ pub enum Group {
     Ignored,
 }
 
-/// What a flag takes.
+/// The type of a flag's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Any text.
@@ -80,7 +80,7 @@ pub enum Kind {
     TextSet,
     /// A comma-separated list of texts.
     TextList,
-    /// One of a few words.
+    /// One of a fixed set of strings.
     Choice(&'static [&'static str]),
     /// A list of deprecation stages of the v2 store.
     V2Deprecation,
@@ -90,7 +90,7 @@ pub enum Kind {
     Ignored,
 }
 
-/// What a flag does in this version.
+/// Whether a flag has an effect in etched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagSupport {
     /// The flag works as documented.
@@ -159,7 +159,7 @@ impl Flag {
         self
     }
 
-    /// The environment variable that sets it: `ETCD_` and the name in capitals, `-` as `_`.
+    /// Returns the flag's environment variable: `ETCD_` followed by the uppercase name, with `-` replaced by `_`.
     pub fn variable(&self) -> String {
         format!("ETCD_{}", self.name.to_uppercase().replace('-', "_"))
     }
@@ -180,7 +180,7 @@ pub fn all() -> impl Iterator<Item = &'static Flag> {
     GROUPS.into_iter().flat_map(|(_, flags)| flags)
 }
 
-/// The flag of that name.
+/// Looks up a flag by name.
 pub fn find(name: &str) -> Option<&'static Flag> {
     all().find(|flag| flag.name == name)
 }

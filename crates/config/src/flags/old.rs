@@ -13,13 +13,13 @@ pub enum Successor {
     Debug,
     /// `log-outputs` takes its value.
     LogOutput,
-    /// It has no effect, for this reason.
+    /// The old flag has no effect, for the given reason.
     NoEffect(&'static str),
     /// The old flag enables the v2 API, unless its value turns it off.
     V2Api,
     /// The old flag selects the v2 proxy. Ignoring it would start a member instead.
     V2Proxy,
-    /// It names the v2 service through which a new member finds its cluster.
+    /// The old flag specifies a v2 discovery service.
     V2Discovery,
 }
 
@@ -88,7 +88,7 @@ pub fn is_switch(name: &str) -> bool {
 /// An old setting that the user has set.
 #[derive(Debug, Clone)]
 pub struct OldSetting {
-    /// The flag with its dashes, the variable or the key.
+    /// The name as the user wrote it: a flag with its dashes, an environment variable or a config file key.
     pub name: String,
     pub successor: Successor,
     /// The value, in the form of the command line.

@@ -12,7 +12,7 @@ use crate::yaml::Node;
 
 const UNKNOWN: &str = "it has no setting of etcd: it is no config file, file of variables, static pod, systemd unit or compose file";
 
-/// The servers that the file starts; at least one.
+/// Returns the server invocations that the file defines. There is always at least one.
 pub(super) fn read(path: &Path) -> Result<Vec<Invocation>, String> {
     let text = variables::read_text(path)?;
     let found = match (variables::parse(&text), Node::parse(text.as_bytes())) {

@@ -16,7 +16,7 @@ pub struct Review {
     pub notes: Vec<String>,
     /// The settings in the file that only etched knows.
     pub etched_only: Vec<String>,
-    /// None if the settings are refused.
+    /// The member's settings, or `None` if they are rejected.
     pub member: Option<MemberSettings>,
 }
 
@@ -39,7 +39,7 @@ pub struct MemberSettings {
     pub timing: (Duration, Duration),
 }
 
-/// The data directory of etcd that the server would start on, in place of the one in its settings.
+/// The etcd data directory to check against. It overrides the directory in the settings.
 #[derive(Debug, Clone)]
 pub struct Directory {
     /// `--data-dir`.

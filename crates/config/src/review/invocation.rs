@@ -10,7 +10,7 @@ pub(super) struct Invocation {
     /// The arguments after the name of the program.
     pub(super) arguments: Vec<String>,
     pub(super) environment: Environment,
-    /// The name in a compose file.
+    /// The service name, if the invocation comes from a Compose file.
     pub(super) service: Option<String>,
     /// Whether the server runs in a pod. Pod volumes are not resolved.
     pub(super) is_pod: bool,

@@ -136,7 +136,7 @@ fn lockouts(config: &Config) -> Vec<String> {
         ("clients", "", &config.client_tls.info, clients_use_tls),
         ("members", "peer-", &config.peer_tls.info, peers_use_tls),
     ] {
-        // Without files the certificate is generated, and the other settings of TLS have no effect.
+        // Without certificate files, the certificate is auto-generated and the other TLS settings are ignored.
         if uses_tls && !info.is_empty() && info.client_cert_auth && info.trusted_ca_file.is_none() {
             found.push(format!(
                 "etched would refuse all {side} that use TLS: --{prefix}client-cert-auth needs \
@@ -174,7 +174,7 @@ fn etched_only_settings(values: Option<&Values>) -> Vec<String> {
     flags.map(|flag| format!("--{}", flag.name)).chain(gates.map(str::to_owned)).collect()
 }
 
-/// Sends each warning as a line.
+/// A `tracing` subscriber that sends each warning to a channel as one line.
 struct Warnings(Sender<String>);
 
 impl Subscriber for Warnings {

@@ -131,7 +131,7 @@ impl Service<'_> {
                 .extend(words::split(&line)?.iter().filter_map(|word| words::assignment(word)));
         }
         for file in self.values("EnvironmentFile")? {
-            // A pattern is not expanded, so it must not count as a missing file.
+            // Globs are not expanded here, so a glob must not be skipped as a missing optional file.
             let is_optional = file.starts_with('-') && !file.contains(['*', '?', '[']);
             let path = Path::new(file.trim_start_matches('-'));
             environment.extend(variables::load(path, is_optional)?);

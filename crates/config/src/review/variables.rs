@@ -9,7 +9,7 @@ use super::words;
 use crate::environment::Environment;
 use crate::yaml;
 
-/// A larger file is refused.
+/// Maximum file size. Larger files are rejected.
 const BYTES_MAX: u64 = 1 << 20;
 
 /// The text of a file, without a byte order mark. As for systemd and YAML, a line can end with LF, CR LF or CR.
@@ -30,7 +30,7 @@ pub(super) fn join_lines(text: &str, separator: &str) -> String {
     (lines.collect::<Vec<_>>().join("\n") + "\n").replace("\\\n", separator)
 }
 
-/// Reads lines such as `ETCD_NAME="a"`. None if there is a line of another form.
+/// Parses lines such as `ETCD_NAME="a"`. Returns `None` if any line is not an assignment.
 pub(super) fn parse(text: &str) -> Option<Environment> {
     let variable = |line: &str| {
         let (name, value) = line.trim_start_matches("export ").split_once('=')?;

@@ -44,7 +44,7 @@ pub fn logging(values: &Values) -> Result<Logging, SettingsError> {
     Ok(Logging { outputs, level, format, rotation, audit })
 }
 
-/// `log_outputs` are the outputs of the server's log.
+/// Builds the audit log options. `log_outputs` are the server log's outputs, which must not share a file with it.
 fn audit(values: &Values, log_outputs: &[Output]) -> Result<Option<AuditOptions>, String> {
     let given = |flag| {
         // List items from a config file are used verbatim. Other values may have spaces after commas, or be the
@@ -121,7 +121,7 @@ pub(super) fn settings(values: &Values, logging: Logging, token: TokenKind) -> S
     settings
 }
 
-/// Everything except the initial cluster and the password of root.
+/// Builds the member's `Config`, except for the initial cluster and the root password.
 fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
     let default = Config::default();
     let name = values.text("name");
@@ -207,7 +207,7 @@ fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
         unsafe_no_fsync: values.bool("unsafe-no-fsync"),
         reuse_port: values.bool("socket-reuse-port"),
         grpc_gateway: values.bool("enable-grpc-gateway"),
-        // As in etcd, the log level debug switches it on too.
+        // As in etcd, `--log-level=debug` also enables pprof.
         pprof: values.bool("enable-pprof") || values.text("log-level") == "debug",
         cors: match values.origins("cors") {
             Allowed::Any => None,
@@ -306,7 +306,8 @@ fn initial_cluster(values: &Values, name: &str, peers: &[Url]) -> String {
     peers.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
 }
 
-/// The machine's default address. It is advertised if the member listens on 0.0.0.0 and has the default URL.
+/// Returns a URL with the machine's default address, to be advertised if the member listens on 0.0.0.0 and its
+/// advertised URL is the default.
 fn default_host(listen: &[Url], advertise: &[Url], default_url: &str) -> Option<Url> {
     let first = listen.first()?;
     if first.host() != "0.0.0.0" || join(advertise) != default_url {
@@ -330,7 +331,7 @@ fn default_host(listen: &[Url], advertise: &[Url], default_url: &str) -> Option<
 
 /// Returns the auto-compaction settings. The mode must be valid.
 pub(super) fn auto_compaction(values: &Values) -> Result<AutoCompaction, SettingsError> {
-    // As in etcd, an empty value means 0: unit files and charts have `--x=${X}`.
+    // As in etcd, an empty value means 0. Unit files and Helm charts pass `--x=${X}` even if `X` is unset.
     let retention = Some(values.text("auto-compaction-retention")).filter(|text| !text.is_empty());
     let retention = retention.unwrap_or("0");
     let mode = values.text("auto-compaction-mode");
@@ -350,7 +351,7 @@ pub(super) fn auto_compaction(values: &Values) -> Result<AutoCompaction, Setting
     }
 }
 
-/// The TLS version that a flag names; none when it is empty.
+/// Parses a TLS version flag. Returns `None` if it is empty.
 pub(super) fn tls_version(
     values: &Values,
     flag: &str,
@@ -372,7 +373,7 @@ fn host_whitelist(values: &Values) -> Option<Vec<String>> {
     }
 }
 
-/// Adds the settings that clients and members have in common to those of one `side`.
+/// Completes the client or peer TLS settings in `side` with the options that apply to both.
 fn tls(values: &Values, auto_flag: &str, side: TlsInfo) -> Tls {
     let version = |flag| tls_version(values, flag).unwrap_or_default();
     Tls {

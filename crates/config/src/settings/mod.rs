@@ -27,14 +27,14 @@ pub use refused::SettingsError;
 pub struct Settings {
     /// The settings of the member, as the library takes them.
     pub config: Config,
-    /// Where the log goes and how it looks.
+    /// The outputs, level and format of the log.
     pub logging: Logging,
     /// The URLs as the user wrote them, for checks and messages.
     pub urls: Urls,
     /// The unparsed `initial-cluster`. [`crate::bootstrap`] validates it, because it applies only to a member without
     /// data.
     pub initial_cluster: String,
-    /// The domain that lists the members.
+    /// The DNS discovery settings, if `--discovery-srv` is set.
     pub dns: Option<DnsDiscovery>,
 }
 
@@ -58,13 +58,13 @@ pub struct Urls {
 /// Flags of etcd's group "Logging".
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Logging {
-    /// Where lines go. Default stderr.
+    /// The log outputs. Defaults to stderr.
     pub outputs: Vec<Output>,
     /// The minimum level that is logged. Defaults to info.
     pub level: Level,
     /// The log format. None if it is not set; then a terminal gets console, and anything else gets JSON.
     pub format: Option<Format>,
-    /// Rotation of the one file among the outputs.
+    /// Rotation settings for the log file. At most one output may be a file.
     pub rotation: Option<Rotation>,
     /// The audit log. Default none.
     pub audit: Option<etched_logging::AuditOptions>,
@@ -83,7 +83,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Sets the text of `initial-cluster`, and all that follows from it.
+    /// Sets `initial-cluster`, and updates the settings that are derived from it.
     pub fn set_initial_cluster(&mut self, text: String) {
         // As in etcd, `https` peers found through DNS must have certificates for the discovery domain, unless a trusted
         // CA file is set.

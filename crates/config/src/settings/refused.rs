@@ -19,7 +19,8 @@ pub enum SettingsError {
     /// `--log-outputs` cannot be opened, or do not go together.
     #[error("{0}")]
     LogOutput(OutputError),
-    /// Rotation without exactly one file. The misspelt flag is etcd's.
+    /// Log rotation is enabled, but the outputs do not include exactly one file. The wrong flag name in the message
+    /// matches etcd.
     #[error("--log-outputs requires a single file path when --log-rotate-config-json is defined")]
     RotationWithoutFile,
     /// `--log-rotation-config-json` is invalid.
@@ -59,10 +60,10 @@ pub enum SettingsError {
     /// An empty discovery endpoint.
     #[error("--discovery-endpoints must not contain empty endpoints")]
     DiscoveryEndpoint,
-    /// No heartbeat.
+    /// `--heartbeat-interval` is zero.
     #[error("--heartbeat-interval must be >0 (set to 0ms)")]
     HeartbeatZero,
-    /// No election timeout.
+    /// `--election-timeout` is zero.
     #[error("--election-timeout must be >0 (set to 0ms)")]
     ElectionZero,
     /// An election timeout of fewer than five heartbeats, in milliseconds.
@@ -79,7 +80,7 @@ pub enum SettingsError {
     /// An election timeout of more than 50 s, in milliseconds.
     #[error("--election-timeout[{0}ms] is too long, and should be set less than 50000ms")]
     ElectionLong(u64),
-    /// URLs to listen on were given, but none to advertise.
+    /// `--listen-client-urls` is set without `--advertise-client-urls`.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseClientMissing,
     /// `--auto-compaction-mode` is empty.
@@ -101,7 +102,7 @@ pub enum SettingsError {
         if *.0 < 0 { "positive" } else { "less than 1000000" }
     )]
     SamplingRate(i64),
-    /// Gate LeaseCheckpointPersist without LeaseCheckpoint.
+    /// The `LeaseCheckpointPersist` gate is enabled without `LeaseCheckpoint`.
     #[error(
         "enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
          LeaseCheckpoint"
@@ -124,12 +125,12 @@ pub enum SettingsError {
     /// Cipher suites are configured, but only TLS 1.3 is enabled.
     #[error("cipher suites cannot be configured when only TLS1.3 is enabled")]
     CipherSuites,
-    /// TLS for clients, but no certificate.
+    /// A client URL uses TLS, but no certificate is configured.
     #[error(
         "TLS key/cert (--cert-file, --key-file) must be provided for client url {0} with HTTPS scheme"
     )]
     ClientCertificate(Url),
-    /// TLS for metrics, but no certificate.
+    /// A metrics URL uses TLS, but no certificate is configured.
     #[error(
         "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url"
     )]

@@ -14,7 +14,7 @@ use etched_server::{Gate, Tls, TlsVersion};
 
 const ELECTION_TIMEOUT_MAX_MS: u64 = 50_000;
 
-/// Checks what etcd checks.
+/// Runs the same consistency checks as etcd, in the same order.
 pub(super) fn combinations(
     values: &Values,
     settings: &Settings,
@@ -49,7 +49,7 @@ pub(super) fn combinations(
     if check_time.0 <= 0 {
         return Err(SettingsError::CompactHashCheckTime(check_time));
     }
-    // The name of a single server cannot be confused with another one.
+    // The default name is harmless in a single-member cluster.
     if settings.config.name == "default" && settings.config.initial_cluster.len() != 1 {
         warn!(
             name = settings.config.name,

@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-/// The shape of a field's value. Those without a comment are scalars or messages as they are.
+/// The type of a field's value. The uncommented variants are scalars, collections, or the Kubernetes types that they
+/// are named after.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Shape {
     Text,
@@ -11,7 +12,7 @@ pub(super) enum Shape {
     Int,
     Float,
     Bytes,
-    /// A message of the type with this number.
+    /// A nested message, with the index of its type in `Kinds::types`.
     Message(usize),
     /// Like `Message`, but its fields are inlined into the enclosing message.
     Inline(usize),
@@ -20,7 +21,7 @@ pub(super) enum Shape {
     Duration,
     Quantity,
     IntOrText,
-    /// A message with JSON in it.
+    /// A message that wraps raw JSON.
     Raw,
     /// A message that contains a list of strings.
     Texts,
@@ -53,7 +54,7 @@ pub(super) struct Field {
 pub(super) struct Kinds {
     by_name: HashMap<(&'static str, &'static str), usize>,
     pub(super) types: Vec<Vec<Field>>,
-    /// The type of the schemas of custom resources.
+    /// The index of the type that describes custom resource schemas.
     pub(super) schema: usize,
 }
 
@@ -61,7 +62,7 @@ pub(super) static KINDS: LazyLock<Kinds> =
     LazyLock::new(|| Kinds::parse(include_str!("kinds.txt")));
 
 impl Kinds {
-    /// The type of a kind.
+    /// Returns the type index for an API version and kind.
     pub(super) fn find(&self, api_version: &str, kind: &str) -> Option<usize> {
         self.by_name.get(&(api_version, kind)).copied()
     }

@@ -23,7 +23,7 @@ use kinds::{Field, KINDS, Omit, Shape};
 
 /// The first bytes of objects that are stored as protobuf.
 const PREFIX: &[u8] = b"k8s\0";
-/// Seconds before 1970 of Go's zero time.
+/// Go's zero time as a Unix timestamp.
 const GO_ZERO_SECONDS: i64 = -62_135_596_800;
 
 type WireFields<'a> = [(u32, WireValue<'a>)];
@@ -237,7 +237,7 @@ fn duration(nanos: i64) -> String {
     }
 }
 
-/// The fields of an unknown message by their numbers.
+/// Decodes a message of unknown type, naming its fields by their numbers.
 fn decode_unknown_message(bytes: &[u8], depth: usize) -> Option<NamedFields<'_>> {
     if depth > DEPTH_MAX {
         return None;

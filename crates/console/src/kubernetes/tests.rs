@@ -5,7 +5,7 @@ use etched_fuzz::{Target, shape};
 use super::*;
 use crate::view::{Extent, Format, last_change, view};
 
-/// A field with bytes in it.
+/// Encodes a length-delimited protobuf field.
 fn part(number: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
     let bytes = bytes.as_ref();
     assert!(bytes.len() < 128, "the length has one byte here");
@@ -72,7 +72,7 @@ fn fuzzed_values_are_shown_in_each_format() {
         br#"{"apiVersion":"v1","metadata":{"managedFields":[{"manager":"a","time":"b"}]}}"#
             .to_vec(),
     ];
-    // The table of kinds is read once, and does not count as memory of an input.
+    // Load the table of kinds first, so that it does not count towards an input's memory limit.
     assert!(decode(&seeds[0]).is_some());
     let target = Target::new(env!("CARGO_MANIFEST_DIR"), "values").seeds(seeds);
     target.memory(1 << 20, 1_000).run(|value| {

@@ -88,7 +88,7 @@ pub(super) fn start(given: &ParsedArguments, _: &[String]) -> Result<(), StartEr
     grpc::run(settings(given)?)
 }
 
-/// Refuses values that do not go together.
+/// Rejects invalid combinations of flags.
 fn check(given: &ParsedArguments) -> Result<(), StartError> {
     let prefix = given.text(&RESOLVER_PREFIX);
     let ttl = number(given, &RESOLVER_TTL);
@@ -169,7 +169,7 @@ fn client_tls(given: &ParsedArguments) -> Result<Option<TlsInfo>, StartError> {
     Ok(Some(info))
 }
 
-/// Certificate, key and CA, if one of them is given.
+/// Returns the certificate, key and CA paths, or `None` if none of the three flags is set.
 fn tls_files(given: &ParsedArguments, [cert, key, ca]: [&Flag; 3]) -> Option<TlsInfo> {
     let cert_file = path(given, cert);
     let key_file = path(given, key);

@@ -71,7 +71,8 @@ flags! {
         "How long to avoid an endpoint after a connection to it has failed";
 }
 
-/// Runs the proxy that the arguments name, if they do. `arguments` start with the program's name.
+/// Runs the proxy command that the arguments select, or returns `None` if they select none. `arguments` starts with the
+/// program name.
 pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
     let name = arguments.get(1)?;
     let proxy = PROXIES.iter().find(|proxy| proxy.name == name)?;

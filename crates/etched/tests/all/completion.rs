@@ -15,7 +15,7 @@ fn script(shell: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A directory with the script, a directory and two files in it.
+/// Creates a temporary directory containing the completion script, an empty subdirectory and an empty file.
 fn directory(shell: &str) -> (tempfile::TempDir, PathBuf) {
     let kept = tempfile::tempdir().unwrap();
     let path = kept.path().to_owned();
@@ -25,7 +25,7 @@ fn directory(shell: &str) -> (tempfile::TempDir, PathBuf) {
     (kept, path)
 }
 
-/// The program of a shell. If there is none, it reports that this test is skipped.
+/// Returns the shell's executable. If it is not installed, reports the test as skipped and returns `None`.
 fn program(shell: &str, test: &str) -> Option<String> {
     let program =
         std::env::var(format!("{}_BIN", shell.to_uppercase())).unwrap_or(shell.to_owned());
@@ -49,7 +49,7 @@ fn text(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
-/// What bash's function offers for these words, the last of which is being typed.
+/// Returns bash's completions for the last of `words`.
 fn offered(directory: &Path, words: &[&str]) -> Vec<String> {
     let program = "source ./script; COMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); _etchedutl; \
                    printf '%s\\n' \"${COMPREPLY[@]}\"";

@@ -5,7 +5,7 @@
 use etched::command::{Plan, plan};
 use etched_config::Settings;
 
-/// The settings of a start; None if it is refused.
+/// Returns the settings that the server would start with, or `None` if it would not start.
 fn start(arguments: &[&str], variables: &[(&str, &str)]) -> Option<Settings> {
     let arguments: Vec<String> =
         ["etched"].iter().chain(arguments).map(ToString::to_string).collect();

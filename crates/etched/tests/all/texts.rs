@@ -1,4 +1,4 @@
-//! What the server prints about itself for shells and for `man`.
+//! Tests the server's completion scripts and man page.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ fn printed(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-/// What bash's function offers for these words, the last of which is being typed.
+/// Returns bash's completions for the last of `words`.
 fn offered(words: &[&str]) -> String {
     let program = "source /dev/stdin; COMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1)); _etched; echo \"${COMPREPLY[*]}\"";
     let script = printed(&["completion", "bash"]);

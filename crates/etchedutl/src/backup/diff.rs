@@ -48,7 +48,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     with_backup(given, usage, async |backup| compare(&backup, moments, keys, is_json).await)
 }
 
-/// Prints the differences, and returns the last line.
+/// Prints the differences, and returns the summary line.
 async fn compare(
     backup: &Backup,
     [first, second]: [RevisionSpec; 2],
@@ -61,7 +61,7 @@ async fn compare(
         View::at(backup, &found.timeline, found.revision, keys.clone(), &temp_dir()).await
     };
     let new_view = view(&new).await.map_err(message)?;
-    // One view usually has both revisions.
+    // One view can usually serve both revisions.
     let has_both = old.timeline.name == new.timeline.name
         && (new_view.base().floor..=new.revision).contains(&old.revision);
     let old_view = if has_both { None } else { Some(view(&old).await.map_err(message)?) };

@@ -97,7 +97,7 @@ struct HistoryPrinter<'t> {
 }
 
 impl HistoryPrinter<'_> {
-    /// Prints a change. The time of a change up to revision `base` is not known: it was made before the base.
+    /// Prints a change. Changes up to revision `base` come from the snapshot, so their exact times are unknown.
     fn print(&mut self, change: Change, base: i64) {
         let revision = change.revision.main;
         // The base after a gap also contains older changes.

@@ -15,7 +15,8 @@ const KEYS_BYTES: usize = if cfg!(test) { 1000 } else { 48 << 20 };
 /// Memory overhead per entry.
 const ENTRY_BYTES: usize = 100;
 
-/// The last changes between two revisions. If the backup has a gap there, only those after it.
+/// The last change to each key between two revisions. If the backup has a gap in that range, only changes after the gap
+/// are found.
 pub(super) struct LastChanges<'b> {
     backup: &'b Backup,
     timeline: &'b Timeline,
@@ -35,7 +36,7 @@ impl<'b> LastChanges<'b> {
         let is_same = old.timeline.name == new.timeline.name;
         let first = if is_same { old.revision + 1 } else { new.revision + 1 };
         let revisions = first..=new.revision;
-        // Nothing is known before the first read.
+        // Start with an empty range, so that the first lookup triggers a read.
         let part = Part { end: Some(Vec::new()), ..Part::default() };
         Self { backup, timeline: &new.timeline, revisions, keys, part }
     }
@@ -82,7 +83,7 @@ impl<'b> LastChanges<'b> {
     }
 }
 
-/// The last changes of the lowest keys.
+/// The last change to each key, for as many of the lowest keys as fit in memory.
 #[derive(Debug, Default)]
 struct Part {
     changes: BTreeMap<Vec<u8>, (i64, Millis)>,

@@ -70,7 +70,7 @@ const COMMANDS: [Command; 8] = [
     command("status", "Check that a backup is up to date and can be restored", &status::FLAGS),
     command("verify", "Test a restore, and compare the result with the cluster", &verify::FLAGS),
 ];
-/// The command itself.
+/// The `backup` parent command.
 pub(crate) const BACKUP: Command = Command {
     subcommands: &COMMANDS,
     ..command(
@@ -157,7 +157,7 @@ fn key_file(flag: &Flag, path: &str) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// The keys in the files of `--identity`.
+/// Loads the secret keys from the `--identity` files.
 pub(crate) fn identities(given: &ParsedArguments) -> Result<Encryption, Failure> {
     let mut encryption = Encryption::default();
     for path in given.texts(&IDENTITY) {

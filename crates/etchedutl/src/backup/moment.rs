@@ -24,7 +24,7 @@ pub(super) enum RevisionSpec {
     Last,
     Revision(i64),
     Time(TimeArgument),
-    /// A revision if the backup has it, and otherwise seconds since 1970.
+    /// An ambiguous number: a revision if the backup contains it, and otherwise a Unix timestamp.
     Number(i64, TimeArgument),
 }
 
@@ -51,7 +51,7 @@ impl RevisionSpec {
         }
     }
 
-    /// A time, a revision or `now`.
+    /// Parses a time, a revision or `now`.
     pub(super) fn parse(text: &str, now: &ZonedDateTime) -> Result<Self, Failure> {
         match (text.parse(), Self::parse_time(text, now)) {
             (Ok(revision), Ok(Self::Time(time))) => Ok(Self::Number(revision, time)),

@@ -177,7 +177,7 @@ fn into_directory(
     Ok(restored_text(("dataDir", &plan.data_dir), &found, &restored, is_json))
 }
 
-/// `field` is the name of the path in JSON.
+/// Formats the result of a restore. `field` is the JSON key for the output path.
 fn restored_text(
     (field, path): (&str, &Path),
     found: &ResolvedRevision,

@@ -47,7 +47,7 @@ pub(super) fn base64(bytes: &[u8]) -> String {
     BASE64_STANDARD.encode(bytes)
 }
 
-/// Adds lines with an indent.
+/// Appends `lines` to `text`, indented by four spaces.
 pub(super) fn indent<'l>(text: &mut String, lines: impl IntoIterator<Item = &'l str>) {
     for line in lines {
         text.push_str("    ");
@@ -56,7 +56,7 @@ pub(super) fn indent<'l>(text: &mut String, lines: impl IntoIterator<Item = &'l 
     }
 }
 
-/// A key that differs. `when` has the revision and the time of the last change, if they are known.
+/// Formats a differing key as text. `when` holds the revision and time of its last change, if known.
 pub(super) fn difference(
     difference: &Difference,
     words: ChangeLabels,

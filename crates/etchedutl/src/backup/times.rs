@@ -119,7 +119,7 @@ impl TimeArgument {
     }
 }
 
-/// None for an empty text.
+/// Parses a time zone. Returns `None` for an empty string.
 fn time_zone(text: &str) -> Result<Option<TimeZone>, &'static str> {
     let unknown = "its zone must be UTC, an offset such as +0100, or a name such as Europe/Berlin";
     if text.is_empty() {

@@ -122,7 +122,7 @@ impl ClusterDir {
         }
         let mut names =
             vec!["ca.crt", "peer-ca.crt", "server.key", "peer.key", "server.crt", "peer.crt"];
-        // Only a new store needs the password, so the administrator may have deleted it since.
+        // The password is needed only to bootstrap the cluster, so the administrator may have deleted it since.
         let password = self.client_dir(ROOT).join(PASSWORD);
         if !member.joins && files::exists(&password) {
             files::write(&directory.join(PASSWORD), SECRET_MODE, &files::read(&password)?)?;
@@ -187,7 +187,7 @@ impl ClusterDir {
         Ok(())
     }
 
-    /// Returns the keys that are missing from the directory.
+    /// Returns the paths of the private keys that should exist but are missing.
     pub(super) fn missing_keys(&self) -> Vec<PathBuf> {
         self.pairs().into_iter().map(|pair| pair.key).filter(|key| !files::exists(key)).collect()
     }

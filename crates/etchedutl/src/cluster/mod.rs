@@ -239,7 +239,7 @@ fn renew(mut directory: ClusterDir, given: &ParsedArguments) -> Result<String, F
 }
 
 fn change_ca(mut directory: ClusterDir, step: &str) -> Result<String, Failure> {
-    // A procedure that has failed after this command must be able to run again.
+    // Allow the last step to be repeated, so that a script that failed after this command can be rerun.
     let is_repeated = directory.plan.last_step() == Some(step);
     if !is_repeated {
         directory.plan.change_ca(step)?;

@@ -55,7 +55,7 @@ pub(super) struct Member {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Client {
     pub(super) name: String,
-    /// Whether the certificate has the name as its common name.
+    /// Whether the certificate's common name is `name`, so that it authenticates as that user.
     pub(super) is_user: bool,
 }
 
@@ -97,7 +97,7 @@ fn url(host: &str, port: u16) -> String {
 }
 
 impl Plan {
-    /// The clients, with the administrator.
+    /// Returns all clients, including `root`.
     pub(super) fn all_clients(&self) -> impl Iterator<Item = Client> {
         let root = Client { name: ROOT.to_owned(), is_user: true };
         std::iter::once(root).chain(self.clients.iter().cloned())
@@ -108,7 +108,7 @@ impl Plan {
         self.all_clients().map(|client| client.name).chain(members)
     }
 
-    /// The numbers of the trusted CAs.
+    /// Returns the generation numbers of the trusted CAs.
     pub(super) fn trusted(&self) -> BTreeSet<u32> {
         self.other_ca.into_iter().chain([self.signing_ca]).collect()
     }

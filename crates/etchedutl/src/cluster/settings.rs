@@ -9,7 +9,7 @@ use super::plan::{Member, Plan};
 /// The name of the file with root's first password.
 pub(super) const PASSWORD: &str = "root-password";
 
-/// The variables for the systemd unit.
+/// Renders a member's environment file for the systemd unit.
 pub(super) fn member_env(plan: &Plan, member: &Member) -> String {
     let client = plan.client_port;
     let peer = plan.peer_port;
@@ -43,7 +43,7 @@ pub(super) fn member_env(plan: &Plan, member: &Member) -> String {
         .collect()
 }
 
-/// The variables of etcdctl, for a shell.
+/// Renders a shell script that exports a client's `ETCDCTL_` variables.
 pub(super) fn client_env(plan: &Plan, trusted: &Path, own: &CertPaths) -> String {
     let urls: Vec<_> = plan.members.iter().map(|member| member.url(plan.client_port)).collect();
     let variables = [

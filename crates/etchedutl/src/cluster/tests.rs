@@ -40,7 +40,7 @@ fn keys_stay_and_are_secret_and_those_of_the_cas_are_in_no_other_file() {
         }
     }
     let settings = &last[&path.join("members/b/etched.env")];
-    // A further gate would keep earlier releases from starting with these settings.
+    // Any additional gate would prevent earlier releases from starting with these settings.
     assert!(settings.contains("ETCHED_FEATURE_GATES=RedirectClients=true\n"), "{settings}");
     assert!(settings.contains("ETCD_LISTEN_PEER_URLS=https://[2001:db8::2]:2380\n"), "{settings}");
     assert!(

@@ -65,7 +65,7 @@ const MILLISECONDS_MIN: u64 = 100;
 /// Free space needed in addition to the new store. At startup, etched reserves space for the WAL and for deletions.
 const MARGIN_BYTES: u64 = 64 << 20;
 
-/// Whether the arguments name a direction that etched supports, or ask for help.
+/// Whether the arguments select a supported mode of `migrate`, or request help.
 pub(crate) fn is_supported(arguments: &[String]) -> bool {
     arguments.iter().any(|word| {
         matches!(word.split('=').next(), Some("--check" | "--from" | "--rehearse" | "--to"))
@@ -221,7 +221,7 @@ fn advice(release: Release, needs_all: bool, own: &[String]) -> String {
 /// etcd's default quota.
 const ETCD_QUOTA_BYTES: u64 = 2 << 30;
 
-/// The advice to raise the quota for a database of this size. etcd does not compress it.
+/// Returns advice on the quota that etcd needs for a database of this size. etcd does not compress its database.
 fn quota_advice(database_bytes: u64, quota_bytes: Option<u64>) -> String {
     if database_bytes < quota_bytes.unwrap_or(ETCD_QUOTA_BYTES) / 2 {
         return match quota_bytes {
@@ -236,7 +236,7 @@ fn quota_advice(database_bytes: u64, quota_bytes: Option<u64>) -> String {
     )
 }
 
-/// Runs `--check`: reports whether a start could convert the directory.
+/// Runs `--check`: reports whether etched could convert the directory at startup.
 fn check(given: &ParsedArguments) -> Result<String, Failure> {
     let data_dir = given.text(&DATA_DIR);
     let format = Format::simple_or_json(given)?;

@@ -24,7 +24,7 @@ flags! {
         "With --rehearse: directory for temporary files, which need twice the size of the database (default: the system's temporary directory)";
 }
 
-/// The default of both servers.
+/// The default quota of both etcd and etched.
 const QUOTA_BYTES: u64 = 2 << 30;
 
 pub(super) fn run(

@@ -19,7 +19,7 @@ flags! {
         "Location of a backup written by \"etchedutl backup run\". The report shows whether the backup is newer than the directories";
 }
 
-/// The end of a backup.
+/// The latest revision in a backup, and how it compares with the most advanced directory.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct NewestBackup {

@@ -360,7 +360,7 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
     }
 }
 
-/// Why there is no most advanced directory.
+/// Explains why the directories cannot be compared.
 pub(super) fn incomparable(reason: Incomparable, directories: &[Directory]) -> String {
     let path = |position: usize| -> &Path { &directories[position].path };
     match reason {

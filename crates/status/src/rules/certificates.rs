@@ -10,7 +10,7 @@ use crate::report::Severity::{Critical, Note, Warning};
 use crate::text::{date, printable};
 
 const DAY: i64 = 86_400;
-/// As in the alert `EtcdCertificateExpires`.
+/// How many seconds before its expiry a certificate is reported. Matches the `EtcdCertificateExpires` alert.
 const NOTICE: i64 = 14 * DAY;
 /// Maximum number of certificates read per member. A member exports fewer than this.
 const CERTIFICATES_MAX: usize = 100;
@@ -22,7 +22,7 @@ const INSTALL: &str =
 const RENEW: &str = "etchedutl cluster renew --dir CLUSTER_FOLDER";
 const LIST: &str = "etchedutl cluster list --dir CLUSTER_FOLDER";
 
-/// A member's own certificate has no kind and no name.
+/// A certificate that a member uses. `kind` and `name` are empty for the member's own certificates.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Certificate<'p> {
     expiry: i64,
@@ -31,7 +31,8 @@ struct Certificate<'p> {
     name: &'p str,
 }
 
-/// etcd exports no certificate metrics, but presents one certificate in the TLS handshake.
+/// Returns the member's certificates. etcd exports no certificate metrics, so its certificate is taken from the TLS
+/// handshake.
 fn certificates(probe: &Probe) -> BTreeSet<Certificate<'_>> {
     let samples =
         probe.positive("etched_certificate_expiry_timestamp_seconds").take(CERTIFICATES_MAX);
@@ -112,8 +113,8 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
         .advise("Renew it with the tool that has issued it, and install the new file.", command)
 }
 
-/// A member that was added later has a newer certificate too. So this is a warning only if most members were renewed
-/// together.
+/// Reports a member whose certificate is older than those of other members. This is a warning only if most members were
+/// renewed together, because a member added later also has a newer certificate.
 fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<Finding> {
     /// Maximum difference in seconds between the expiry times of certificates issued by one command.
     const SAME_COMMAND: i64 = 2;

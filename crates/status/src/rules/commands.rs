@@ -48,8 +48,8 @@ impl Facts<'_> {
         self.cluster.shell.script(&endpoints(probes), script)
     }
 
-    /// Without a member, the command shows the log of the first endpoint. Only a member's own metrics show which server
-    /// it runs, because a cluster can be mixed.
+    /// Builds the command that shows a member's log, or the first endpoint's if `member` is `None`. The systemd unit is
+    /// chosen from that member's own metrics, because a cluster can mix etcd and etched.
     pub(super) fn log_command(&self, member: Option<&Member>) -> String {
         let units = match member.and_then(Member::scrape) {
             Some(scrape) if scrape.is_etched() => "-u etched",

@@ -1,4 +1,4 @@
-//! What all rules build on: the state of each member, and whether the cluster commits entries.
+//! Facts shared by all rules: the state of each member, and whether the cluster commits entries.
 
 use crate::cluster::{Cluster, LinkFault, Member};
 use crate::state::State;

@@ -11,7 +11,7 @@ use crate::report::Severity::{Critical, Note, Warning};
 use crate::state::{State, gets_snapshot};
 use crate::text::{date, printable};
 
-/// A repair is mentioned for this many seconds.
+/// How long a repair is still reported, in seconds.
 const REPAIR_NOTICE: f64 = 86_400.0;
 
 pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {

@@ -64,7 +64,7 @@ pub fn diagnose(cluster: &Cluster) -> Report {
     }
 }
 
-/// Whether a longer observation would show nothing more.
+/// Whether the cluster shows no sign of a fault, so that the observation can end early.
 pub(crate) fn is_calm(cluster: &Cluster) -> bool {
     let is_quiet = |member: &Member| {
         let probe = &member.probe;

@@ -1,6 +1,6 @@
-//! The rule about the TCP segments that members of etched count as lost.
+//! Detects packet loss from the TCP segment counters that etched members export.
 //!
-//! Only the links of the leader carry enough segments during an observation.
+//! Only the leader's links carry enough traffic to measure during an observation.
 
 use super::commands::on_machine;
 use crate::cluster::Member;
@@ -10,7 +10,7 @@ use crate::report::Severity::Warning;
 
 const SENT: &str = "etched_peer_sent_segments_total";
 const LOST: &str = "etched_peer_lost_segments_total";
-/// As in the alert `EtcdPacketLoss`.
+/// The fraction of lost segments at which a link is reported. Matches the `EtcdPacketLoss` alert.
 const LOST_SHARE: f64 = 0.02;
 /// Minimum number of lost segments to report. Fewer losses may be coincidence.
 const LOST_MIN: f64 = 4.0;
@@ -32,7 +32,7 @@ impl Segments {
         Self { sent: count(SENT), lost: count(LOST) }
     }
 
-    /// None if too few were lost.
+    /// Describes the packet loss, or returns `None` if it is below the threshold.
     fn evidence(&self, other_end: &str) -> Option<String> {
         let Self { sent, lost } = *self;
         (lost >= LOST_MIN.max(sent * LOST_SHARE)).then(|| {
@@ -46,7 +46,7 @@ pub(super) fn findings(members: &[&Member], leader: Option<u64>) -> Vec<Finding>
     let link = |follower: &Member| Segments::between(leader, &[follower]);
     // A link between two etcd members has no counters at either end.
     let followers: Vec<_> = members.iter().copied().filter(|it| link(it).sent > 0.0).collect();
-    // The leader is the common end of all links.
+    // If all links lose packets, blame the leader, since it is one end of each link.
     let all = Segments::between(leader, &followers);
     let takes_part = |link: Segments| link.lost / link.sent > all.lost / all.sent / 4.0;
     if followers.len() > 1

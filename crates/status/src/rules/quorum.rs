@@ -115,8 +115,8 @@ fn shares_peer_url(facts: &Facts<'_>, probe: &Probe) -> bool {
     urls.any(|url| facts.cluster.members.iter().any(|it| it.listed.peer_ur_ls.contains(url)))
 }
 
-/// Members that were each started standalone with the default peer URL have the same IDs, so their URLs are compared
-/// too. `--force-new-cluster` also keeps the cluster ID.
+/// Reports endpoints that belong to different clusters. URLs are compared as well as IDs, because standalone members
+/// started with the default peer URL have the same IDs. `--force-new-cluster` also keeps the cluster ID.
 fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
     let is_related = |it: &&Probe| !it.is_proxy() && (it.is_given || shares_peer_url(facts, it));
     let probes: Vec<&Probe> = facts.cluster.probes.iter().filter(is_related).collect();
@@ -148,7 +148,7 @@ fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
     })
 }
 
-/// Skips etcd 3.4, because its member list is never linearizable.
+/// Reports members that disagree about the membership. Skips etcd 3.4, whose member list is never linearizable.
 fn different_lists(facts: &Facts<'_>) -> Option<Finding> {
     let is_current = |member: &&Member| {
         member.probe.reads.succeed()
@@ -174,7 +174,8 @@ fn different_lists(facts: &Facts<'_>) -> Option<Finding> {
     })
 }
 
-/// A server that lists no members is not found by [`separate_clusters`]. It may have been removed, or never have had a quorum.
+/// Reports a non-member endpoint that returned no member list, which [`separate_clusters`] cannot detect. The server
+/// may have been removed, or may never have had a quorum.
 fn foreign_endpoint(facts: &Facts<'_>, probe: &Probe) -> Option<Finding> {
     let id =
         probe.member_id().filter(|_| probe.is_given && probe.responds() && probe.list.is_none())?;

@@ -46,7 +46,8 @@ fn compare_command(facts: &Facts<'_>, witness: &Member) -> String {
     facts.at_all_members(witness, &format!("etcdctl endpoint hashkv --rev {revision}"))
 }
 
-/// `witness` is the member that raised the alarm, or another member if that one returned no status.
+/// Completes the finding for a NOSPACE alarm. `witness` is the member that raised it, or another member if that one
+/// returned no status.
 fn no_space(facts: &Facts<'_>, finding: Finding, member: &Member, witness: &Member) -> Finding {
     const BELOW: &str = "The store is well below this quota. Check the free space and the quota on that member's machine.";
     const DISARM: &str = "The store is well below this quota, but etcd keeps the alarm until it is disarmed. Check the free \
@@ -83,7 +84,8 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
                 .advise("Free or enlarge the volume on its machine. A member with a full disk stops serving.", on_machine(member, "df -h")),
         );
     }
-    // All members have the same data, and a compaction needs a quorum.
+    // Report only the fullest member, since all hold the same data. Skip this without a quorum, which a compaction
+    // needs.
     let fullest = cluster.responding().max_by(|a, b| share(&a.probe).total_cmp(&share(&b.probe)));
     let Some(member) = fullest.filter(|_| facts.commits() != Some(false)) else { return findings };
     if share(&member.probe) > QUOTA_SHARE_MAX && cluster.alarms().is_empty() {
@@ -110,7 +112,7 @@ fn no_compaction(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let is_recent = |name| {
         probe.value(name).is_some_and(|time| facts.cluster.now as f64 - time < COMPACTED_RECENTLY)
     };
-    // A restart forgets the time of the last compaction.
+    // The metric for the time of the last compaction is reset by a restart.
     let is_young = is_recent("process_start_time_seconds");
     let is_enabled = probe.value("etched_auto_compaction_enabled").map(|value| value == 1.0);
     let is_compacted = is_enabled == Some(true)
@@ -142,7 +144,7 @@ fn no_compaction(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     })
 }
 
-/// The current revision, and that of the last compaction.
+/// Returns the current revision and the compact revision.
 fn revisions(probe: &Probe) -> Option<(f64, f64)> {
     let told = probe.status.as_ref().and(probe.header()).map(|header| header.revision as f64);
     let compacted = probe.value("etcd_debugging_mvcc_compact_revision").unwrap_or(0.0).max(0.0);

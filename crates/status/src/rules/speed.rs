@@ -15,9 +15,9 @@ use crate::report::Severity::{Note, Warning};
 use crate::state::State;
 use crate::text::{millis, printable, size};
 
-/// As in the alert `EtcdSlowDisk`.
+/// The WAL fsync latency above which a disk is reported as slow. Matches the `EtcdSlowDisk` alert.
 const SLOW_SYNC_SECONDS: f64 = 0.1;
-/// As in the alert `EtcdMemberStarved`.
+/// The timer delay above which a member is reported as starved of CPU. Matches the `EtcdMemberStarved` alert.
 const LATE_TICK_SECONDS: f64 = 0.075;
 /// Minimum number of pauses to report. Fewer may be due to a single election or compaction.
 const PAUSES_MIN: usize = 3;
@@ -38,7 +38,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
         .iter()
         .filter_map(|it| starved(it).or_else(|| late_ticks(it, &members)).or_else(|| slow_disk(it)))
         .collect();
-    // A slow member delays the reads of the others too, and so does a flood.
+    // A slow member or a flood of requests also delays reads on the other members.
     let is_explained = !findings.is_empty();
     findings.extend(members.iter().filter_map(|member| flood(facts, member, is_explained)));
     findings.extend(packet_loss::findings(&members, facts.cluster.leader()));
@@ -64,10 +64,10 @@ fn slow_disk(member: &Member) -> Option<Finding> {
     )
 }
 
-/// Describes the pauses of these calls, if they fill half of the observation.
+/// Describes the pauses in these calls, if they add up to at least half of the observation time.
 fn pauses(probe: &Probe, calls: &Calls, margin: Duration) -> Option<String> {
     let pauses = calls.pauses(margin);
-    // Few pauses fit into the observation if they are so long that no read completes.
+    // Require fewer pauses if no read completes, since only a few such long pauses fit into one observation.
     let needed = if probe.reads.succeed() { PAUSES_MIN } else { 2 };
     (pauses.len() >= needed && fills(probe, pauses.iter().sum(), 2))
         .then(|| describe(probe, &pauses))
@@ -116,7 +116,8 @@ pub(super) fn slow_member(member: &Member, evidence: String) -> Finding {
         )
 }
 
-/// Pauses also reveal a saturated link, and packet loss at a proxy or an etcd member.
+/// Detects slow links from pauses in linearizable reads. This also reveals saturation, and packet loss at a proxy or an
+/// etcd member.
 fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     let serving = facts.voters(|state| state == State::Serving).into_iter();
     let (leader, followers): (Vec<_>, Vec<_>) =
@@ -146,14 +147,15 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     worst.map(|follower| slow_link(leader, follower)).into_iter().collect()
 }
 
-/// How much more often, and how much longer, the member's linearizable reads have paused than its local calls.
+/// Returns the number and total duration of pauses in the member's linearizable reads, minus those in its `Status`
+/// calls.
 fn link_pauses(member: &Member) -> (usize, Duration) {
     let [reads, local] = [&member.probe.reads, &member.probe.local].map(|it| it.pauses(READ_PAUSE));
     let longer = reads.iter().sum::<Duration>().saturating_sub(local.iter().sum());
     (reads.len().saturating_sub(local.len()), longer)
 }
 
-/// The reads at `follower` are the evidence against `member`, which is that follower or its leader.
+/// Builds a slow link finding for `member` from the read pauses at `follower`. `member` is that follower or its leader.
 fn slow_link(member: &Member, follower: &Member) -> Finding {
     let pauses = describe(&follower.probe, &follower.probe.reads.pauses(READ_PAUSE));
     let others = if member.id() == follower.id() { "" } else { " They pause at each follower." };
@@ -193,7 +195,8 @@ fn load((_, requests, bytes): &(String, f64, f64)) -> f64 {
     (requests / BUSY_REQUESTS).max(bytes / BUSY_BYTES)
 }
 
-/// `is_explained` says that a slow member accounts for waiting requests.
+/// Reports a client that floods the member with requests. `is_explained` means that a slow member already accounts for
+/// any delays.
 fn flood(facts: &Facts<'_>, member: &Member, is_explained: bool) -> Option<Finding> {
     let probe = &member.probe;
     let (who, requests, bytes) = busiest(probe).filter(|client| load(client) >= 1.0)?;

@@ -11,9 +11,9 @@ use crate::report::Severity::{Note, Warning};
 use crate::scrape::{ClockOffset, REFUSED_FOR_A_LIMIT};
 use crate::text::printable;
 
-/// As in the members' own warning.
+/// The clock difference above which a member is reported. Matches the threshold of the server's log warning.
 const DRIFT_SECONDS_MAX: f64 = 1.0;
-/// As in etcd's warning.
+/// The fraction of the file descriptor limit at which a member is reported. Matches etcd's log warning.
 const OPEN_FILES_SHARE_MAX: f64 = 0.8;
 /// Number of file descriptors that etched reserves for its store.
 const RESERVED_FILES: f64 = 150.0;
@@ -34,7 +34,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     findings
 }
 
-/// The reference is the member with which most others agree. This machine's clock only breaks a tie.
+/// Reports clock drift relative to the member that most others agree with. The local clock is used only to break ties.
 fn clocks(facts: &Facts<'_>) -> Vec<Finding> {
     let all: Vec<(&Member, ClockOffset)> =
         facts.cluster.responding().filter_map(|it| Some((it, it.probe.clock?))).collect();
@@ -149,7 +149,8 @@ fn dropped_audit_lines(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     })
 }
 
-/// This is only a note, because a limit that stops one client protects the others.
+/// Reports requests that were rejected by a limit. This is only a note, because limiting one client protects the
+/// others.
 fn refused_requests(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let refused =
         member.probe.growth("grpc_server_handled_total", ("grpc_code", REFUSED_FOR_A_LIMIT));
@@ -187,8 +188,9 @@ fn slow_watchers(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     })
 }
 
-/// These are notes, because each can be intended: a member that was recovered alone often keeps its former flags.
-/// `listen-peer-urls` is left to the rules about links: a proxy may forward the peer URL to a port on loopback.
+/// Reports a setting that the member warns about. These are only notes, because each may be intentional: a member
+/// recovered on its own often keeps its former flags. `listen-peer-urls` is left to the link rules, because a proxy may
+/// forward the peer URL to a loopback port.
 fn setting(facts: &Facts<'_>, member: &Member, name: &str) -> Option<Finding> {
     let finding = match name {
         "initial-cluster" => Finding::for_member("setting-ignored", Note, member, "is a cluster of its own")

@@ -1,4 +1,4 @@
-//! The requests of a restore into a running cluster.
+//! The requests used to restore keys into a running cluster.
 
 use bytes::Bytes;
 use etched_client::is_too_large;
@@ -18,7 +18,7 @@ const PAGE_KEYS: i64 = 100;
 /// etcd's response if the lease still exists.
 const LEASE_EXISTS: &str = "etcdserver: lease already exists";
 
-/// Some keys of the cluster in their order.
+/// One page of a range read, sorted by key.
 pub(crate) struct Page {
     pub(crate) rows: Vec<KeyValue>,
     /// Where the next page begins, if there is one.
@@ -37,7 +37,7 @@ pub(crate) enum TxnOutcome {
 }
 
 impl Session {
-    /// The keys from `first` on at a revision; 0 is the present one.
+    /// Reads one page of keys, starting at `first`. A `revision` of 0 means the current revision.
     pub(crate) async fn page(
         &self,
         keys: &KeyRange,
@@ -150,7 +150,7 @@ impl Session {
         Ok(TxnOutcome::Applied)
     }
 
-    /// Grants a lease again, if it has ended.
+    /// Grants a lease with this ID, unless it still exists.
     pub(crate) async fn grant(&self, id: i64, ttl: i64) -> Result<(), ClusterError> {
         match self.channel.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await {
             Err(status) if status.message() == LEASE_EXISTS => Ok(()),

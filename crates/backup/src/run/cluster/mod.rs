@@ -23,7 +23,7 @@ pub(crate) use keys::TxnOutcome;
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 /// etcd's response for a revision that it has not reached.
 const FUTURE_REVISION: &str = "etcdserver: mvcc: required revision is a future revision";
-/// A key for reads that ask only whether a revision can be read.
+/// A placeholder key for requests that only test whether a revision is readable.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 
 /// Asks a cluster for its id.
@@ -45,7 +45,7 @@ pub enum ClusterError {
     /// Another attempt may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// The next connection begins with a new login.
+    /// The credentials or token were rejected. The next connection logs in again.
     #[error("{0}")]
     Unauthenticated(String),
     #[error("the cluster refuses: {0}")]
@@ -85,7 +85,7 @@ impl From<Status> for ClusterError {
     }
 }
 
-/// The state of the cluster by a linearizable read.
+/// The cluster's state, as returned by a linearizable read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Observation {
     pub(crate) cluster_id: u64,
@@ -108,12 +108,12 @@ impl From<ClusterStatus> for Observation {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Position {
     pub(super) revision: i64,
-    /// Earlier revisions are compacted.
+    /// The cluster's compact revision.
     pub(super) floor: i64,
     pub(super) time: Millis,
 }
 
-/// The members of a cluster.
+/// A client for the cluster being backed up.
 pub(crate) struct Cluster {
     pub(super) client: Client,
 }
@@ -162,8 +162,8 @@ impl Cluster {
         Ok(self.connect().await?.1.cluster_id)
     }
 
-    /// The cluster's hash of its keys at a revision. A member reads its whole database for that.
-    /// None if the revision is compacted.
+    /// Returns the cluster's `HashKV` at a revision, or `None` if it is compacted. This makes a member read its entire
+    /// database.
     pub(crate) async fn hash(&self, revision: i64) -> Result<Option<KvHash>, ClusterError> {
         let (session, _) = self.connect().await?;
         let request = pb::HashKvRequest { revision };
@@ -204,8 +204,8 @@ impl Session {
         Ok(self.probe(0, false).await?.unwrap_or_default())
     }
 
-    /// Takes one read, unless the cluster was compacted beyond `floor`. No response contains the new compact revision,
-    /// so it is then found with a series of small reads.
+    /// Returns the current revision and compact revision. This takes one read unless the cluster was compacted beyond
+    /// `floor`. No response contains the compact revision, so it is then found by binary search.
     pub(super) async fn position(&self, mut floor: i64) -> Result<Position, ClusterError> {
         if let Some(revision) = self.probe(floor, false).await? {
             return Ok(Position { revision, floor, time: now() });
@@ -246,7 +246,7 @@ impl Session {
         }
     }
 
-    /// A key at a revision that this member has applied.
+    /// Reads a key at a revision that the connected member has already applied.
     async fn key_at(&self, key: &Bytes, revision: i64) -> Result<Option<KeyValue>, Status> {
         let key = key.clone();
         let request = pb::RangeRequest { key, revision, serializable: true, ..Default::default() };
@@ -326,14 +326,14 @@ impl Session {
 /// A watch on all keys.
 pub(super) struct Watch {
     responses: etched_client::Watch,
-    /// Earlier events are left out.
+    /// The first revision to report. Earlier events are dropped.
     first: i64,
 }
 
 /// A response of a watch. Without events, it reports that the watch has sent all changes up to `revision`.
 pub(super) struct WatchBatch {
     pub(super) events: Vec<Event>,
-    /// The last change before the first revision of the watch, if this response had it.
+    /// The last change before the watch's first reported revision, if this response contained it.
     pub(super) earlier: Option<LastChange>,
     /// Whether the last revision has no more events.
     pub(super) is_complete: bool,

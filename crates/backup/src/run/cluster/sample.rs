@@ -16,7 +16,8 @@ const PAGE_KEYS: usize = 256;
 const PAGE_BYTES: usize = 4 << 20;
 
 impl Session {
-    /// The hashes of all keys at a revision that this member has applied; None if it is compacted.
+    /// Hashes all keys at a revision that the connected member has applied. Returns `None` if the revision is
+    /// compacted.
     pub(in crate::run) async fn key_hashes(
         &self,
         revision: i64,
