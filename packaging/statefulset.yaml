@@ -64,7 +64,7 @@ spec:
                 matchLabels: {app: etched}
       containers:
         - name: etched
-          image: example.com/etched:0.1.2
+          image: example.com/etched:0.1.3
           command:
             - etched
             - --name=$(POD_NAME)

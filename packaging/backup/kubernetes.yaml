@@ -19,7 +19,7 @@ spec:
       securityContext: {runAsUser: 65532, runAsGroup: 65532, runAsNonRoot: true}
       containers:
         - name: backup
-          image: example.com/etched:0.1.2
+          image: example.com/etched:0.1.3
           command:
             - etchedutl
             - backup
@@ -52,7 +52,7 @@ spec:
           securityContext: {runAsUser: 65532, runAsGroup: 65532, runAsNonRoot: true}
           containers:
             - name: verify
-              image: example.com/etched:0.1.2
+              image: example.com/etched:0.1.3
               command:
                 - etchedutl
                 - backup
