@@ -147,7 +147,7 @@ async fn disarm_own(
     countdown: &mut Countdown,
 ) {
     let largest = config.max_request_bytes as u64;
-    let margin = |quota: u64| (quota / FREE_QUOTA_DIVISOR).max(largest.min(quota / 2));
+    let margin = |quota| required_free_quota(quota, largest);
     let is_near_quota = store.is_near_quota(config.quota_bytes.map_or(0, margin));
     if !countdown.poll_elapsed(clock::now(), !is_near_quota && !store.disk.lacks_space()) {
         return;
@@ -160,6 +160,12 @@ async fn disarm_own(
         countdown.disarmed_at_bytes = Some(store.live_bytes());
         proposer.disarm_nospace(proposer.member_id());
     }
+}
+
+/// Returns how much of the quota must be free to disarm the alarm. In a small store, a single request can need more
+/// than the usual share.
+pub(super) fn required_free_quota(quota: u64, request_bytes_max: u64) -> u64 {
+    (quota / FREE_QUOTA_DIVISOR).max(request_bytes_max.min(quota / 2))
 }
 
 /// Returns whether the disk has enough space to disarm the alarm. May block on the disk.

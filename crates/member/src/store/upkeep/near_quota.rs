@@ -7,10 +7,12 @@
 //! | over 80 % of the quota | a quarter of the revisions, rounded down | until half of the remaining quota is used too |
 //! | during NOSPACE | half of them, rounded up, so that a final bulk deletion is compacted too | for a time that doubles |
 //!
-//! So a store that is full of live data does not lose its history over and over. Its first round even ends at the first
-//! step that frees little.
+//! The first round also ends at the first step that frees little. Later rounds end once usage is below the size at which
+//! they began. So a store that is mostly live data keeps as much history as fits below that size.
 
 use std::time::{Duration, Instant};
+
+use super::alarm;
 
 /// The store is near its quota while less than the quota divided by this is free.
 const FREE_QUOTA_DIVISOR: u64 = 5;
@@ -34,9 +36,9 @@ pub(super) struct Schedule {
     quota: u64,
     /// The size at which the store counts as near its quota.
     near_bytes: u64,
-    /// The size at which NOSPACE triggers a compaction. In a small store, a single request can exceed the free quota.
+    /// The size at which NOSPACE triggers a compaction. Below it, the alarm clears without one.
     full_bytes: u64,
-    /// Without NOSPACE, a round begins at this size.
+    /// Without NOSPACE, a round runs only at or above this size.
     threshold: u64,
     /// The revision at which the current round began.
     goal: Option<i64>,
@@ -52,7 +54,7 @@ impl Schedule {
         Self {
             quota,
             near_bytes,
-            full_bytes: near_bytes.min(quota - request_bytes_max.min(quota / 2)),
+            full_bytes: quota - alarm::required_free_quota(quota, request_bytes_max),
             threshold: near_bytes,
             goal: None,
             requested: 1,
@@ -63,7 +65,7 @@ impl Schedule {
 
     /// The revision at which to compact now, if any.
     pub(super) fn next_step(&mut self, now: Instant, sample: Sample) -> Option<i64> {
-        let is_full = sample.has_nospace_alarm && sample.used_bytes >= self.full_bytes;
+        let is_full = self.is_full(sample);
         if !is_full && sample.used_bytes < self.near_bytes {
             self.threshold = self.near_bytes;
             self.goal = None;
@@ -72,12 +74,15 @@ impl Schedule {
             return None;
         }
         self.threshold = self.threshold.min(self.halfway(sample.used_bytes));
+        if !is_full && sample.used_bytes < self.threshold {
+            self.goal = None;
+            return None;
+        }
         if self.not_before.is_some_and(|at| now < at) {
             return None;
         }
         let compacted = sample.compact_revision.max(self.requested);
-        let may_begin = is_full || sample.used_bytes >= self.threshold;
-        if may_begin && self.goal.is_none() && sample.current_revision > compacted {
+        if self.goal.is_none() && sample.current_revision > compacted {
             self.goal = Some(sample.current_revision);
         }
         let retained = self.goal? - compacted;
@@ -97,7 +102,7 @@ impl Schedule {
         self.requested = revision;
         let freed_little = before.used_bytes < used_bytes + self.quota / LITTLE_DIVISOR;
         let is_first_round = self.threshold == self.near_bytes;
-        if freed_little && is_first_round && !before.has_nospace_alarm {
+        if freed_little && is_first_round && !self.is_full(before) {
             self.end_round(used_bytes);
         }
     }
@@ -106,6 +111,10 @@ impl Schedule {
     pub(super) fn back_off(&mut self, now: Instant) {
         self.not_before = Some(now + self.backoff);
         self.backoff = BACKOFF_MAX.min(2 * self.backoff);
+    }
+
+    fn is_full(&self, sample: Sample) -> bool {
+        sample.has_nospace_alarm && sample.used_bytes >= self.full_bytes
     }
 
     fn end_round(&mut self, used_bytes: u64) {
@@ -195,6 +204,15 @@ mod tests {
     }
 
     #[test]
+    fn a_store_of_mostly_live_data_keeps_history_once_nospace_can_clear() {
+        let mut model = Model::new(QUOTA, true);
+        model.garbage.push((400, 15_000));
+        model.run(100, |_| {});
+        assert_eq!(model.sample.used_bytes, 85_000);
+        assert!(model.sample.compact_revision < 700, "{:?}", model.sample);
+    }
+
+    #[test]
     fn rounds_that_do_not_end_nospace_get_rarer() {
         let mut model = Model::new(QUOTA, true);
         let delete_little = |model: &mut Model| model.write(1, 1);
@@ -223,7 +241,7 @@ mod tests {
                 model.write(100, 100);
                 let Sample { used_bytes, compact_revision, current_revision, .. } = model.sample;
                 assert!(used_bytes < QUOTA, "{live_bytes} live bytes");
-                assert!(current_revision - compact_revision > 10, "{live_bytes} live bytes");
+                assert!(current_revision - compact_revision > 30, "{live_bytes} live bytes");
             });
         }
     }
