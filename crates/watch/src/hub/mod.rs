@@ -453,6 +453,10 @@ impl Inner {
     fn cancel_denied(&mut self, id: Id, reason: &str, wakes: &mut WakeList) {
         let watcher = self.watchers.get(id).expect("a watcher to be canceled exists");
         watcher.outbox.push(self.cancellation(watcher.watch_id, reason), wakes);
+        // Go's client can panic if a progress response directly follows a cancellation that it did not request. So a
+        // waiting progress request is dropped, as etcd drops every request that it cannot answer at once.
+        let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
+        stream.progress_waits_for = None;
         self.remove_canceled(id, wakes);
     }
 

@@ -119,6 +119,20 @@ fn no_progress_passes_an_event_that_the_user_may_not_read() {
 }
 
 #[test]
+fn a_waiting_request_gets_no_response_directly_after_a_denial() {
+    let mut server = Server::new();
+    let behind = from(server.put("a", "v"), watch_key("a"));
+    let stream = open_with_watchers(&server, &[watch_key("b"), behind]);
+    let deny = || Access::Guarded(PermissionCheck(Box::new(|_| Some("denied".to_owned()))));
+    server.hub.recheck_permissions(|_, _, _| deny()).wake_all();
+    stream.progress();
+    server.catch_up();
+    assert_eq!(lines(&stream), ["1@2 canceled 'denied'"]);
+    stream.progress();
+    assert_eq!(lines(&stream), ["-1@2"]);
+}
+
+#[test]
 fn only_a_small_stream_with_progress_notify_accepts_notifications() {
     let server = Server::new();
     let stream = open_with_watchers(&server, &[watch_key("a")]);
