@@ -128,3 +128,24 @@ func TestAProgressRequestBringsNoNotificationsToOtherClientsOfTheProxy(t *testin
 		require.Len(t, (<-requested).Events, 1)
 	}
 }
+
+func TestACompactedWatchDoesNotBlockTheProgressOfOtherWatchersBehindTheProxy(t *testing.T) {
+	t.Parallel()
+	client := connect(t, before(t, Start(t, Etched)).Address)
+	first := put(t, client, "k", "v")
+	last := put(t, client, "k", "v")
+	_, err := client.Compact(soon(t), last)
+	require.NoError(t, err)
+	// A watcher that accepts fragments is not shared, so both watchers use the same upstream stream.
+	quiet := createdWatch(t, client, "quiet", clientv3.WithFragment())
+	compacted := <-client.Watch(t.Context(), "k", clientv3.WithRev(first))
+	require.Equal(t, last, compacted.CompactRevision)
+	require.NoError(t, client.RequestProgress(soon(t)))
+	select {
+	case progress := <-quiet:
+		require.True(t, progress.IsProgressNotify())
+		require.Equal(t, last, progress.Header.Revision)
+	case <-soon(t).Done():
+		t.Fatal("the progress request got no response")
+	}
+}

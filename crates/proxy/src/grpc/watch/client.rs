@@ -294,6 +294,10 @@ impl Client {
         let Some(&id) = own_stream.ids.get(&response.watch_id) else { return Ok(()) };
         if response.canceled {
             own_stream.ids.remove(&response.watch_id);
+            // A compacted watch blocks the stream's progress responses until it is cancelled. The server ignores the
+            // request if the watch no longer exists.
+            let watch_id = response.watch_id;
+            own_stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
             self.push(id, &response);
             // If the server cancelled the watch, its id stays in use until the client cancels it too, as in etcd.
             if let Some(watcher) = self.watcher_at(response.watch_id, id) {

@@ -209,6 +209,9 @@ impl Watches {
             // The watch was rejected, or its revision is compacted. The watchers learn the reason from their dedicated
             // watches.
             if let Some(group) = self.groups.remove(&number) {
+                // A compacted watch blocks the stream's progress responses until it is cancelled.
+                let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id: number });
+                self.stream.send(&WatchRequest { request_union: Some(cancel) });
                 group.dissolve();
             }
             return 0;
