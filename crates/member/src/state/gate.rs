@@ -33,6 +33,7 @@ macro_rules! gates {
     };
 }
 
+// Append new gates, because programs that embed the server can cast a gate to its position.
 gates! {
     CompactHashCheck, Alpha, true, "compare data hashes between members at every compaction";
     FastLeaseKeepAlive, Beta, true, "renew a known lease without waiting for pending entries to be applied";
@@ -46,7 +47,6 @@ gates! {
     FastFailover, Own, true, "replace a dead leader immediately, and retry the writes that were lost with it";
     AvoidLeadership, Own, false, "act as leader only if no other member can";
     SelfRepair, Own, true, "compare data with the other members, and replace a corrupt database with a peer's copy";
-    HideUnjoinedMember, Own, true, "leave gRPC connections waiting while this member cannot join a cluster that has a quorum without it";
     AutoJoin, Own, false, "join the cluster automatically as a learner, including after the loss of the WAL or the volume";
     AlwaysJoin, Own, false, "with AutoJoin, also rejoin after being removed, and regardless of how many members have lost their volumes";
     AutoDisarm, Own, true, "clear the NOSPACE alarm once space is available again";
@@ -57,6 +57,7 @@ gates! {
     ReplaceUselessLeader, Own, true, "transfer leadership if the leader is starved of CPU, or if its links drop large packets";
     NonBlockingDefrag, Newer, true, "serve requests during a defragmentation, as etcd 3.8 does; etched always does this";
     RedirectClients, Own, false, "redirect Go clients to their other endpoints while this member cannot serve requests";
+    HideUnjoinedMember, Own, true, "leave gRPC connections waiting while this member cannot join a cluster that has a quorum without it";
     EagerWatchProgress, Own, true, "after a progress request, notify the stream's watchers of new revisions for 120 ms";
 }
 
