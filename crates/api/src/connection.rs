@@ -1,7 +1,8 @@
 //! Serves one connection over any byte stream. The server passes sockets, and the simulation passes pipes.
 //!
-//! On a port for all protocols, the first bytes decide, as in etcd: the HTTP/2 preface is gRPC, and everything else is
-//! HTTP/1. With TLS, HTTP/2 has both gRPC and HTTP, and the content type decides.
+//! On a port that serves all protocols, the first bytes select the protocol, as in etcd: the HTTP/2 preface means gRPC,
+//! and anything else means HTTP/1. Over TLS, HTTP/2 carries both gRPC and plain HTTP, which are distinguished by
+//! content type.
 
 use std::io;
 use std::net::SocketAddr;
@@ -41,10 +42,10 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Drain timeout for in-flight requests when the member's restart is waiting for them.
 const SHORT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The content type of gRPC requests contains this.
+/// The substring of `content-type` that identifies a gRPC request.
 const GRPC_TYPE: &[u8] = b"application/grpc";
 
-/// What an address serves.
+/// The protocols served on a listen address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Service {
     /// gRPC and HTTP, told apart by the first bytes.
@@ -56,20 +57,20 @@ pub enum Service {
 }
 
 impl Service {
-    /// What the addresses for clients serve.
+    /// Returns the protocols served on the client addresses.
     pub fn for_clients(config: &Config) -> Self {
         if config.client_http.is_empty() { Self::GrpcAndHttp } else { Self::Grpc }
     }
 }
 
-/// Why a connection has failed.
+/// The error that ended a connection.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// What is known about a connection before its first request.
 pub struct Connection {
     service: Service,
     info: v3rpc::ConnectionRef,
-    /// Whether it uses TLS.
+    /// Whether the connection uses TLS.
     secure: bool,
     /// The common name in the client's certificate, if client certificates are required. It is used as the user name.
     common_name: Option<String>,
@@ -78,7 +79,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A connection without TLS. Unix sockets have no addresses. `stop` becomes true when the server stops.
+    /// Describes a plaintext connection. The addresses are `None` for a Unix socket. `stop` becomes true when the
+    /// server stops.
     pub fn new(
         api: &Api,
         service: Service,
@@ -122,12 +124,12 @@ impl Connection {
         wait_for_stop(self.info.stop.clone())
     }
 
-    /// Whether it comes from another member.
+    /// Whether the connection comes from another member.
     pub fn is_peer(&self) -> bool {
         self.service == Service::Http(PortKind::Peer)
     }
 
-    /// Logs that the client uses TLS on an address without it. The client gets a response that is not TLS.
+    /// Logs that a client attempted TLS on a plaintext address. The client receives a plaintext response.
     fn log_unexpected_tls(&self) {
         let remote = self.remote().map(|remote| remote.to_string()).unwrap_or_default();
         let endpoint = if self.is_peer() { "peer" } else { "client" };
@@ -162,7 +164,7 @@ where
         connection.log_unexpected_tls();
     }
     let is_http2 = match connection.service {
-        // Requests of members go to the transport, which uses hyper's types.
+        // Peer requests go to the transport, which uses hyper's types.
         Service::Http(PortKind::Peer) => false,
         Service::Grpc => true,
         // Go's server supports HTTP/2 only over TLS.
@@ -206,7 +208,7 @@ where
         () = info.redirects.until_closing(&api.member), if has_grpc => {}
     }
     connection.graceful_shutdown();
-    // Until the server stops, open streams such as a snapshot may take any time.
+    // Open streams, such as a snapshot, have no time limit until the server stops.
     tokio::select! {
         result = gather_writes::run_buffered(&socket, Pin::new(&mut connection)) => return result,
         () = wait_for_stop(stop) => {}
@@ -232,7 +234,8 @@ async fn hold_handshake<S: AsyncRead + Unpin>(
     }
 }
 
-/// On an address for HTTP only, the first byte of a client has the same timeout as the headers of a request.
+/// Completes when a client of an HTTP-only address has taken too long to send its first byte. The timeout is the same
+/// as for request headers.
 async fn first_byte_timeout(service: Service) {
     match service {
         Service::Http(_) => tokio::time::sleep(HEAD_TIMEOUT).await,
@@ -240,7 +243,7 @@ async fn first_byte_timeout(service: Service) {
     }
 }
 
-/// Serves HTTP/1, and the connections of other members.
+/// Serves HTTP/1 connections and peer connections.
 async fn serve_with_hyper<S>(
     api: Arc<Api>,
     connection: Connection,

@@ -20,7 +20,7 @@ pub struct KeptState {
     /// catch up with a new publish proposal.
     is_published: bool,
     taken_at: Instant,
-    /// The time of the old run's clock at `taken_at`.
+    /// The previous run's clock reading at `taken_at`.
     uptime: Duration,
 }
 
@@ -32,8 +32,8 @@ impl KeptState {
         Self { tokens, held_keys, is_published, taken_at: clock::now(), uptime: member.now() }
     }
 
-    /// Gives the state to a member that has replayed its log, and whose raft thread does not run yet. Returns the keys
-    /// for its services.
+    /// Restores the state into a member that has replayed its log but has not started its raft thread. Returns the held
+    /// keys, which the new lock and election services need.
     pub fn restore(self, member: &MemberState) -> Arc<HeldKeys> {
         let later = (self.uptime + clock::since(self.taken_at)).saturating_sub(member.now());
         member.auth.restore_tokens(self.tokens, later);

@@ -1,4 +1,4 @@
-//! The API of a member over HTTP: gRPC, the JSON gateway, and plain paths.
+//! A member's API: gRPC, the JSON gateway, and the plain HTTP endpoints.
 //!
 //! ```text
 //! http2 ──> grpc (framing) ──> v3rpc (services) ──> member

@@ -1,5 +1,5 @@
-//! Decides when a member begins to accept clients, and in which order it stops serving them. The server and the simulation
-//! both follow it.
+//! Decides when a member starts accepting clients, and the order of its shutdown steps. Both the server and the
+//! simulation use this module.
 
 use std::time::Duration;
 
@@ -14,11 +14,13 @@ use tokio::sync::watch;
 /// How long after startup a member waits for a quorum before it accepts clients. Scripts assume that an open port means
 /// a ready server.
 const QUORUM_WAIT: Duration = Duration::from_millis(1500);
-/// How long a stop waits for pending Lock calls. Every request timeout is longer, so callers still get their error.
+/// How long shutdown waits for pending Lock calls. This is shorter than any request timeout, so the remaining callers
+/// still receive their error.
 const LOCKS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Completes once the member is published. A member with data but no leader accepts clients a bit later, for requests
-/// that need no quorum; [`etched_member::start::visibility`] decides whether gRPC clients see it.
+/// Completes once the member is published. A restarted member that finds no leader instead opens its port after a short
+/// wait, to serve requests that need no quorum. [`etched_member::start::visibility`] decides whether such a member is
+/// visible to gRPC clients.
 pub async fn until_port_opens(member: &MemberState, is_restart: bool) {
     let lifecycle = &member.lifecycle;
     let may_serve_alone = is_restart && publish::may_serve_without_quorum(member);
@@ -28,16 +30,17 @@ pub async fn until_port_opens(member: &MemberState, is_restart: bool) {
     }
     lifecycle.wait_for(Phase::accepts_clients).await;
     if lifecycle.is_published() {
-        // After a snapshot, raft has not heard from the leader yet. Calls that need one would fail permanently.
+        // After a restart on a snapshot, raft has not heard from the leader yet, so calls that require a leader would
+        // fail permanently.
         let has_leader = member.raft.until_leader_is_not(None);
         let _ = tokio::time::timeout(member.config.request_timeout(), has_leader).await;
     }
 }
 
-/// Hands over the leadership, sets `stop` for listeners and connections, and ends the watches. The connections drain
+/// Transfers leadership, signals `stop` to listeners and connections, and ends the watches. The connections drain
 /// afterwards. `locking` is [`Api::locking`](crate::state::Api::locking).
 ///
-/// This waits only in `pause`, so a caller without a runtime may block there.
+/// All waiting happens in `pause`, so a caller without an async runtime can pass a function that blocks.
 pub async fn end_service(
     member: &MemberState,
     stop: &watch::Sender<bool>,
@@ -50,7 +53,7 @@ pub async fn end_service(
     member.hub.close();
 }
 
-/// If this member leads and there is another voter, hands over the leadership.
+/// Transfers leadership if this member is the leader and another voter is connected.
 async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration)) {
     let reason = member.lifecycle.phase().stop_reason();
     if !member.is_leader() || matches!(reason, Some(StopReason::Removed | StopReason::Snapshot)) {
@@ -69,8 +72,9 @@ async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration
     }
 }
 
-/// Most locks are held briefly, and clients do not retry a failed Lock. Elections last long, so Campaign calls do not
-/// delay a stop. This member accepts no new calls, so an Unlock can arrive only through another leader.
+/// Delays shutdown for pending Lock calls, because most locks are held briefly and clients do not retry a failed Lock.
+/// Campaign calls do not delay shutdown, because an elected client keeps its role for a long time. This member accepts
+/// no new calls, so waiting helps only while it follows a leader that can commit the Unlock.
 async fn wait_for_locks(
     member: &MemberState,
     locking: &watch::Sender<()>,

@@ -24,7 +24,7 @@ const FILE_BYTES_MAX: u64 = 1 << 30;
 /// The file does not grow if the free disk space would fall below this, or below the used size of the file.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
-/// See the module.
+/// A handle to the member's spill file, which is created on first use.
 #[derive(Debug, Clone)]
 pub(crate) struct SpillFile {
     /// Weak, because the member's watch hub has a clone of this.
@@ -137,7 +137,7 @@ impl BlockAllocator {
 }
 
 impl SpilledBytes for Spilled {
-    /// Does not read beyond the end of a block.
+    /// Reads up to `most` bytes at offset `at`, but never past the end of a block.
     fn read(&self, at: usize, most: usize) -> io::Result<Bytes> {
         let mut piece = vec![0; most.min(BLOCK - at % BLOCK).min(self.bytes - at)];
         self.open.file.read_exact_at(&mut piece, self.blocks[at / BLOCK] + (at % BLOCK) as u64)?;

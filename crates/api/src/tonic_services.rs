@@ -12,8 +12,8 @@ include!("generated/etcdserverpb.rs");
 include!("generated/v3electionpb.rs");
 include!("generated/v3lockpb.rs");
 
-/// prost's codec with buffers that grow as needed. By default, each call that waits for a lock would keep 8 KiB. It yields
-/// each message as a frame of its own, so that the metrics can count messages.
+/// A prost codec whose buffers grow on demand. With tonic's default, each call that waits for a lock would hold 8 KiB.
+/// This codec also yields each message as a separate frame, so that the metrics can count messages.
 #[derive(Default)]
 struct SmallCodec<E, D>(PhantomData<(E, D)>);
 

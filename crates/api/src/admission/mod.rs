@@ -3,9 +3,9 @@
 //! ```text
 //! call ──CallContext: user or connection──> FairSemaphore::acquire ──waits in the FairQueue──> Permit, until it is dropped
 //! ```
-//! Each of the three has its own queue and its own [`AdmissionPolicy`]. Admission happens before a proposal, on the member that
-//! the client has called. So it does not affect apply, and followers forward in fair order too. Lease renewals, health
-//! checks and peer traffic need no permit.
+//! Each of the three resources has its own queue and [`AdmissionPolicy`]. A write is admitted before it is proposed, on
+//! the member that the client called. Admission therefore does not affect apply, and followers also forward proposals
+//! in fair order. Lease renewals, health checks and peer traffic need no permit.
 
 mod queue;
 pub(crate) mod writes;
@@ -21,7 +21,7 @@ pub(crate) use etched_net::origin::CallerId;
 use queue::{Admission, FairQueue};
 pub(crate) use queue::{AdmissionDecision, AdmissionPolicy, Demand, Usage};
 
-/// Number of waiting requests that a caller is always allowed.
+/// A caller may always have this many requests waiting, however long the queue is.
 const WAITERS_PER_CALLER_MIN: usize = 64;
 
 /// A semaphore that serves callers fairly and can be shared between threads.
@@ -80,7 +80,7 @@ impl<R: AdmissionPolicy> FairSemaphore<R> {
 pub(crate) struct Acquire<R: AdmissionPolicy> {
     semaphore: FairSemaphore<R>,
     caller: CallerId,
-    /// None after the permit was returned.
+    /// The request's number in the queue, or `None` once the future has returned its permit.
     number: Option<u64>,
 }
 
@@ -117,13 +117,13 @@ impl<R: AdmissionPolicy> Permit<R> {
         self.admission.size
     }
 
-    /// Changes the size without waiting.
+    /// Changes how much capacity the permit occupies, without waiting.
     pub(crate) fn resize(&mut self, size: usize) {
         let before = std::mem::replace(&mut self.admission.size, size);
         self.semaphore.0.lock().resize(self.caller, before, size);
     }
 
-    /// Adds to the cost, so that later requests of the caller wait longer.
+    /// Adds to the request's cost, so that the caller's later requests wait longer.
     pub(crate) fn charge(&self, cost: usize) {
         self.semaphore.0.lock().charge(self.caller, cost);
     }

@@ -13,14 +13,14 @@ use std::task::Waker;
 
 use etched_net::origin::CallerId;
 
-/// What a request needs.
+/// The capacity and work that a request needs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Demand {
     /// The capacity that the request occupies while it runs.
     pub(crate) size: usize,
     /// The request's work, in bytes or their equivalent. This determines the queue order.
     pub(crate) cost: usize,
-    /// Whether it is a write with new data.
+    /// Whether the request is a write that adds data to the store.
     pub(crate) adds_data: bool,
 }
 
@@ -31,7 +31,7 @@ impl Demand {
     }
 }
 
-/// The sizes of the admitted and running requests.
+/// The capacity occupied by admitted and running requests.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Usage {
     pub(crate) total: usize,
@@ -52,18 +52,18 @@ pub(crate) enum AdmissionDecision {
 pub(crate) trait AdmissionPolicy: Send + 'static {
     fn decide(&mut self, claim: Demand, used: Usage) -> AdmissionDecision;
 
-    /// Whether a request may run immediately without using capacity. Its caller has no waiting requests, and `running`
-    /// requests in progress.
+    /// Whether a request may run immediately without using capacity. Called only if the request's caller has no waiting
+    /// requests. `running` is the number of requests that this caller has in progress.
     fn is_exempt(&self, _claim: Demand, _running: usize) -> bool {
         false
     }
 }
 
-/// The size of a request that runs.
+/// The capacity granted to an admitted request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Admission {
     pub(super) size: usize,
-    /// Whether no capacity was in use when it was admitted.
+    /// Whether no capacity was in use when the request was admitted.
     pub(super) was_idle: bool,
 }
 
@@ -78,21 +78,21 @@ struct Request {
 /// The state of one caller. It is removed when the caller has no requests left.
 #[derive(Debug, Default)]
 struct Caller {
-    /// The admitted requests, then those that wait.
+    /// The caller's admitted requests, followed by its waiting requests.
     requests: VecDeque<Request>,
     admitted: usize,
     running: usize,
     used: usize,
-    /// The virtual time at which its admitted requests are done.
+    /// The virtual time at which the caller's admitted requests finish.
     virtual_finish: u64,
-    /// Its key in [`FairQueue::next`].
+    /// The caller's key in [`FairQueue::next`].
     position: Option<Position>,
 }
 
 /// The tag and number of the first waiting request of a caller.
 type Position = (u64, u64, CallerId);
 
-/// See the module.
+/// A weighted fair queue. The module documentation describes the order of service.
 #[derive(Debug)]
 pub(super) struct FairQueue<R> {
     pub(super) policy: R,
@@ -178,7 +178,7 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         Some(admission)
     }
 
-    /// Removes a request that does not run yet.
+    /// Removes a request that has not started yet.
     pub(super) fn cancel(&mut self, id: CallerId, number: u64) {
         let (caller, at) = self.find(id, number);
         let request = caller.requests.remove(at).expect("it was found");
@@ -204,7 +204,7 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         self.admit();
     }
 
-    /// Adds to the cost of a running request, when its work is known.
+    /// Adds to the cost of a running request, once its actual work is known.
     pub(super) fn charge(&mut self, id: CallerId, cost: usize) {
         let callers = self.callers.len() as u64;
         let caller = self.callers.get_mut(&id).expect("its request runs");
@@ -279,7 +279,7 @@ impl<R: AdmissionPolicy> FairQueue<R> {
 }
 
 impl Caller {
-    /// Wakes the first request if it is admitted. It may have been polled before it reached the front.
+    /// Wakes the first request if it is admitted, because it may have been polled before it reached the front.
     fn wake_first(&mut self) {
         let first = self.requests.front_mut().filter(|request| request.admission.is_some());
         if let Some(waker) = first.and_then(|request| request.waker.take()) {
@@ -292,7 +292,7 @@ impl Caller {
 mod tests {
     use super::*;
 
-    /// This many requests run at the same time.
+    /// A policy that admits this many requests at a time.
     struct AtOnce(usize);
 
     impl AdmissionPolicy for AtOnce {
@@ -301,7 +301,7 @@ mod tests {
         }
     }
 
-    /// A queue with one request at a time, and the callers and numbers of its requests.
+    /// A queue that runs one request at a time, with the caller ID and number of each queued request.
     struct Line(FairQueue<AtOnce>, Vec<(u64, u64)>);
 
     impl Line {

@@ -31,18 +31,18 @@ use etched_net::origin::CallContext;
 
 /// The fixed cost of an entry. Work is measured in bytes.
 const ENTRY_COST: usize = 8 << 10;
-/// The work that may be in flight. The last write that is admitted may go beyond it.
+/// The base limit on work in flight. The last write admitted may exceed it.
 const WINDOW: usize = 2 << 20;
 /// The approximate time that a server needs for one window of work.
 const WINDOW_TIME: Duration = Duration::from_millis(5);
 /// A caller may have this many writes of up to [`EXEMPT_COST_MAX`] in flight without using the window.
 const EXEMPT_WRITES_MAX: usize = 8;
 const EXEMPT_COST_MAX: usize = 32 << 10;
-/// The interval between two measurements, in multiples of the duration of a write. It is at least
+/// The interval between two latency measurements, as a multiple of the measured latency. The interval is at least
 /// [`MEASURE_INTERVAL_MIN`].
 const MEASURE_INTERVAL_FACTOR: u32 = 25;
 const MEASURE_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// How often writes that wait for the flusher check again.
+/// How often admission is retried while writes are waiting for the flusher to catch up.
 const FLUSHER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Memory charged for a small waiting write. Once such writes exhaust the request budget, further writes from busy
 /// callers are rejected.
@@ -52,7 +52,7 @@ const WAITING_BYTES: usize = 8 << 10;
 pub(crate) struct Window {
     size_max: usize,
     flusher_is_behind: Box<dyn Fn() -> bool + Send>,
-    /// Whether a task checks the flusher.
+    /// Whether a task is currently polling the flusher.
     checks_flusher: bool,
     /// The latest write latencies measured without load. The shortest is used.
     durations: [Option<Duration>; 3],
@@ -60,7 +60,7 @@ pub(crate) struct Window {
     was_full: bool,
     next_measurement: Instant,
     last_outcome: Instant,
-    /// When a write found the window empty, if no write has completed since.
+    /// The time at which a write found the window empty. Cleared when a write completes.
     busy_since: Option<Instant>,
 }
 
@@ -78,24 +78,26 @@ impl Window {
         }
     }
 
-    /// The work that may be in flight. All of it has to fit into the memory for records.
+    /// Returns the limit on work in flight. The window grows only as far as the memory budget for unflushed records
+    /// allows.
     fn size(&self) -> usize {
         let duration = self.durations.iter().flatten().min().copied().unwrap_or_default();
         let size = WINDOW as f64 * duration.div_duration_f64(WINDOW_TIME);
         (size as usize).min(self.size_max).max(WINDOW)
     }
 
-    /// Whether the window has to become empty, so that one write can be measured.
+    /// Whether the window must be drained, so that the latency of a single write can be measured.
     fn is_measurement_due(&self) -> bool {
         self.was_full && Instant::now() >= self.next_measurement
     }
 
-    /// Called for each write that has an outcome. `was_first` says that it found the window empty.
+    /// Records the completion of a write. `was_first` is true if the write found the window empty.
     fn record_outcome(&mut self, cost: usize, was_first: bool, began: Instant) {
         self.last_outcome = Instant::now();
         self.busy_since = None;
         let took = self.last_outcome - began;
-        // The first write into a full window is batched with the others, so it is no measure of unloaded latency.
+        // If the window filled up, the first write was batched with the others, so it does not show the unloaded
+        // latency.
         if was_first && (!self.was_full || self.is_measurement_due()) {
             self.was_full = false;
             self.next_measurement =
@@ -144,10 +146,11 @@ impl ProposalQueue {
         Self { member, semaphore: turns }
     }
 
-    /// Waits for a permit, and proposes a request. `work` is what apply has to read and delete for it, in bytes.
+    /// Waits for a permit, and proposes a request. `work` is the number of bytes that applying the request will read
+    /// and delete.
     ///
     /// # Errors
-    /// Those of [`MemberState::propose`]; [`Error::TooManyRequests`].
+    /// Returns the errors of [`MemberState::propose`], or [`Error::TooManyRequests`].
     pub(crate) async fn propose(
         &self,
         mut origin: CallContext,
@@ -162,7 +165,7 @@ impl ProposalQueue {
         let claim = Demand { adds_data, ..Demand::from_bytes(cost) };
         let permit = match self.semaphore.try_acquire(origin.caller, claim) {
             Some(permit) => permit,
-            // Boxed, because the future of a write should be small.
+            // Boxed to keep the write's future small.
             None => Box::pin(self.wait(&mut origin, claim)).await?,
         };
         let mut proposed = ProposalGuard { member: &self.member, permit: Some(permit) };
@@ -204,7 +207,7 @@ impl ProposalQueue {
         self.semaphore.load()
     }
 
-    /// Waits for something that a write needs, until [`Self::deadline`] fails.
+    /// Waits for `event` on behalf of a write. Fails once [`Self::deadline`] reports that the write has timed out.
     pub(crate) async fn with_deadline<T>(
         &self,
         origin: &mut CallContext,
@@ -236,7 +239,7 @@ impl ProposalQueue {
     /// Returns the time at which a waiting write must check its timeout again.
     ///
     /// # Errors
-    /// The write has waited for the request timeout, and no write has completed in that time.
+    /// Fails if the write has waited for the request timeout, and no write has completed in that time.
     pub(crate) fn deadline(&self, origin: &mut CallContext) -> Result<Instant, Error> {
         let (since, queue, now) = (origin.begin_waiting(), self.semaphore.0.lock(), Instant::now());
         let is_idle = queue.used(origin.caller).total == 0;
@@ -278,7 +281,7 @@ impl Drop for ProposalGuard<'_> {
         let Some(permit) = self.permit.take().filter(|permit| permit.size() > 0) else { return };
         let member = Arc::clone(self.member);
         tokio::task::spawn_local(async move {
-            // The first round may end before the proposal is committed.
+            // Wait twice, because the first wait may end before the proposal is committed.
             for _ in 0..2 {
                 while member.wait_for_raft_thread().await == Err(Error::Timeout) {}
             }
@@ -323,8 +326,8 @@ mod tests {
         assert_eq!(turns.0.lock().waiting(), 1);
     }
 
-    /// Writes in 20 s of 2,000 writers of one caller. A write takes `distance`, and 200 µs of one processor.
-    /// Also returns the longest time that a write has waited for that processor in the last 10 s.
+    /// Simulates 2,000 concurrent writers of one caller for 20 s. Each write takes `distance` plus 200 µs on a shared
+    /// processor. Returns the number of writes, and the longest wait for the processor during the last 10 s.
     fn flood(distance: Duration) -> (u32, Duration) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");

@@ -1,4 +1,4 @@
-//! Takes metadata and the timeout of a call from the headers of an HTTP request.
+//! Extracts a call's gRPC metadata and timeout from the headers of an HTTP request.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tonic::Status;
 
 use etched_net::grpc::{self, find_invalid_base64};
 
-/// Headers with this prefix become metadata without it.
+/// A header with this prefix becomes gRPC metadata, with the prefix removed.
 const METADATA: &str = "grpc-metadata-";
 const TIMEOUT: &str = "grpc-timeout";
 
@@ -93,10 +93,10 @@ impl CallMetadata {
         Ok(())
     }
 
-    /// The gRPC request for the method `full_name`.
+    /// Builds the gRPC request for the method `full_name`.
     ///
     /// # Errors
-    /// DeadlineExceeded if the deadline of the client is over.
+    /// Returns DeadlineExceeded if the client's deadline has passed.
     pub(super) fn into_request(
         self,
         full_name: &str,
@@ -120,7 +120,8 @@ impl CallMetadata {
     }
 }
 
-/// Reads a timeout: a count, and the nanoseconds of its unit. This accepts more digits and signs than gRPC itself.
+/// Parses a timeout into a count and the length of its unit in nanoseconds. Unlike gRPC itself, this accepts a sign and
+/// longer numbers.
 fn parse_timeout(text: &str) -> Option<(i64, u64)> {
     let (end, unit) = text.char_indices().next_back()?;
     let unit = match unit {
@@ -135,7 +136,7 @@ fn parse_timeout(text: &str) -> Option<(i64, u64)> {
     Some((text[..end].parse().ok()?, unit))
 }
 
-/// The name of a header as Go writes it.
+/// Returns a header name in Go's canonical capitalisation.
 fn canonical(name: &str) -> String {
     let capital = |word: &str| {
         let (first, rest) = word.split_at(word.len().min(1));
@@ -208,7 +209,7 @@ mod tests {
         );
     }
 
-    /// Lines are `name: value`. Lines that HTTP itself would refuse are ignored.
+    /// Each input line is a `name: value` header. Lines that are not valid HTTP headers are ignored.
     #[test]
     fn fuzzed_heads_of_the_gateway_become_requests_or_an_error() {
         let seeds = [

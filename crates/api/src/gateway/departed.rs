@@ -24,8 +24,8 @@ use crate::state::client_closed::has_client_closed;
 /// A delayed write first waits this long, so that its connection can read the EOF that follows the request.
 const EOF_WAIT: Duration = Duration::from_millis(2);
 
-/// Runs `write`. Returns None if it is delayed and its client has closed the connection. That is checked before each poll
-/// of `write`, and so before its proposal.
+/// Runs `write`. Returns `None` if the write is delayed and its client has closed the connection. This is checked
+/// before each poll of `write`, and therefore before the write is proposed.
 pub(super) async fn run_write<T>(
     member: &MemberState,
     credentials: &Credentials,

@@ -1,7 +1,7 @@
 //! Converts the status of a gRPC call to an HTTP status and a JSON error.
 //!
-//! An error has `code` and `message`, as in etcd 3.7, and then the fields that only etcd 3.4 and 3.5 send. Clients such as
-//! Patroni 4.0 recognise errors by those.
+//! An error object contains `code` and `message`, as in etcd 3.7, followed by the fields that only etcd 3.4 and 3.5
+//! send. Clients such as Patroni 4.0 rely on the older fields to recognise errors.
 
 use etched_proto::json::{Escape, push_string};
 use http::header::{CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 use etched_net::grpc::Body;
 
-/// A response that is only a status.
+/// Builds the HTTP error response for `status`.
 pub(super) fn response(status: &Status) -> Response<Body> {
     let mut response = Response::new(Body::text(unary_error(status)));
     *response.status_mut() = http_code(status.code());
@@ -43,7 +43,7 @@ pub(super) fn stream_error(status: &Status) -> Vec<u8> {
     [open_object(status, Escape::Html), older.into_bytes()].concat()
 }
 
-/// The fields of etcd 3.7, without the closing brace.
+/// Encodes the error fields that etcd 3.7 sends, and leaves the JSON object open for more fields.
 fn open_object(status: &Status, escape: Escape) -> Vec<u8> {
     let mut out = format!("{{\"code\":{}", status.code() as i32).into_bytes();
     if !status.message().is_empty() {

@@ -69,7 +69,8 @@ pub(crate) fn cancelled() -> Response<Body> {
 /// Calls the gRPC method `full_name`.
 ///
 /// # Errors
-/// The call fails before the server receives a message. For a unary method, the server's error is returned too.
+/// Fails if the call is rejected before its message reaches the gRPC server. For a unary method, also returns the
+/// server's error.
 async fn call(
     api: Arc<Api>,
     connection: v3rpc::ConnectionRef,

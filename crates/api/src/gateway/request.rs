@@ -22,7 +22,7 @@ use etched_net::origin::CallContext;
 /// names, white space and escapes.
 pub(super) const JSON_SIZE_FACTOR: usize = 8;
 
-/// How long a call waits for the end of the request after its message has arrived.
+/// How long a call waits for the request body to end after its message has arrived.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads the only message of a call. An empty body is the empty message. Everything after the first value is ignored.
@@ -124,7 +124,7 @@ impl ChunkSource for MessageStream {
     }
 }
 
-/// Why there is no message.
+/// The reason why no message could be read.
 #[derive(Debug)]
 enum Failure {
     /// The text is not a valid message.
@@ -158,7 +158,7 @@ struct JsonSplitter {
     scanner: Scanner,
     /// The unread part of the latest chunk.
     chunk: Bytes,
-    /// The beginning of a value, from earlier chunks.
+    /// The start of an incomplete value, collected from earlier chunks.
     buffer: BytesMut,
     intake: RequestMemory,
 }
@@ -205,7 +205,8 @@ impl JsonSplitter {
         }
     }
 
-    /// A large value of unknown length is expected to be as long as the largest message.
+    /// Reports how much of the current value has arrived. A large value of unknown length is assumed to have the
+    /// maximum message size.
     fn arrival(&self) -> ReceiveProgress {
         let received = self.buffer.len();
         let limit = self.api.member.config.message_limit();
@@ -234,7 +235,7 @@ impl JsonSplitter {
         Ok(None)
     }
 
-    /// The value that ends with the first `end` bytes of the chunk.
+    /// Removes and returns the buffered value, which ends `end` bytes into the current chunk.
     fn split_value(&mut self, end: usize) -> Bytes {
         self.scanner = Scanner::default();
         let last = self.chunk.split_to(end);

@@ -17,7 +17,7 @@ use etched_net::grpc::{Body, ChunkSource, PREFIX_LEN, Prefix, split_message};
 /// Converts the response of a unary method.
 ///
 /// # Errors
-/// The status of the call, if it is an error.
+/// Returns the call's status if the call failed.
 pub(super) async fn unary(
     response: Response<Body>,
     message: MessageId,
@@ -47,7 +47,7 @@ pub(super) async fn unary(
     Ok(ok_response(body))
 }
 
-/// Converts the response of a streaming method. Waits for the first line or for the end.
+/// Converts the response of a streaming method. Waits until the first line is ready or the stream ends.
 pub(super) async fn streaming(response: Response<Body>, message: MessageId) -> Response<Body> {
     let mut lines = Lines { messages: Messages::new(response), rest: BytesMut::new(), message };
     match std::future::poll_fn(|cx| lines.poll_line(cx)).await {
@@ -79,7 +79,7 @@ fn set_type(headers: &mut HeaderMap) {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
 }
 
-/// Builds a body without a content length, as a stream has.
+/// Builds a chunked body, so that the response has no content length, like any streaming response.
 fn chunked(line: Bytes) -> Body {
     let first = (!line.is_empty()).then_some(line);
     Body::Chunks(Box::pin(PrefixedLines { first, lines: None }))
@@ -129,13 +129,13 @@ fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
     if status.code() == tonic::Code::Ok { Ok(None) } else { Err(status) }
 }
 
-/// The JSON object of a large response, whose message comes in pieces.
+/// The JSON encoding of a large response, produced incrementally as the gRPC message arrives.
 struct ChunkedJson {
     messages: Messages,
     first_chunk: Option<Bytes>,
     /// None after the last piece.
     encoder: Option<Encoder>,
-    /// Bytes of the message that have not arrived.
+    /// Number of message bytes that have not arrived yet.
     left: usize,
 }
 
@@ -175,7 +175,7 @@ impl ChunkSource for ChunkedJson {
 /// The lines of a streaming response.
 struct Lines {
     messages: Messages,
-    /// The beginning of a message.
+    /// The start of a message that has not arrived completely.
     rest: BytesMut,
     message: MessageId,
 }
@@ -205,7 +205,8 @@ impl Lines {
     }
 }
 
-/// The first line, then all later ones, and possibly a line with an error at the end.
+/// A body that yields an already encoded first line, then the remaining lines, and a final error line if the call
+/// fails.
 struct PrefixedLines {
     first: Option<Bytes>,
     lines: Option<Lines>,
@@ -244,7 +245,7 @@ mod tests {
 
     type Chunk = Result<Bytes, Status>;
 
-    /// A response with these chunks.
+    /// A response body that yields the given chunks.
     struct Given(VecDeque<Chunk>);
 
     impl ChunkSource for Given {

@@ -13,7 +13,7 @@ pub(super) fn method_at(path: &str) -> Option<&'static str> {
 /// Returns how long the response for `path` may continue after a half-close, which may be a disconnect.
 pub fn half_close_timeout(path: &str) -> Duration {
     match method_at(path) {
-        // These streams never end, but the client should still get the old events.
+        // These streams never end, but the client should still receive the historical events.
         Some("etcdserverpb.Watch/Watch" | "v3electionpb.Election/Observe") => HISTORY_TIMEOUT,
         // A disconnected client could never release its lock.
         Some("v3lockpb.Lock/Lock" | "v3electionpb.Election/Campaign") => Duration::ZERO,
@@ -51,7 +51,7 @@ const NON_WRITES: &[&str] = &[
     "Observe",
 ];
 
-/// The routes of etcd. RangeStream has none.
+/// The same routes as etcd's gateway. RangeStream has no route.
 pub(super) const ROUTES: &[(&str, &str)] = &[
     ("/v3/kv/range", "etcdserverpb.KV/Range"),
     ("/v3/kv/put", "etcdserverpb.KV/Put"),

@@ -3,8 +3,8 @@
 use http::uri::PathAndQuery;
 use http::{Request, Uri};
 
-/// Decodes `%XX` for letters, digits, `-` and `_`. Our own paths need no other characters. Returns false if there is a
-/// `%` without two digits.
+/// Decodes `%XX` escapes of letters, digits, `-` and `_`, since the served paths need no other characters. Returns
+/// false if a `%` is not followed by two hex digits.
 pub(super) fn unescape<B>(request: &mut Request<B>) -> bool {
     let path = request.uri().path();
     if !path.contains('%') {

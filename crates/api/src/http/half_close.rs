@@ -18,7 +18,8 @@ use tonic::Status;
 
 use etched_net::grpc::{Body, ChunkSource};
 
-/// Time to read the rest of a request after the client has closed its side. The rest is in buffers already.
+/// Time allowed for reading the rest of a request after a half-close. It can be short, because the data is already
+/// buffered.
 const PARTIAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state that the reader of a connection shares with its requests. HTTP/1 has at most one request at a time.

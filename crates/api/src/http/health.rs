@@ -9,7 +9,7 @@ use http::{Response, StatusCode};
 use etched_net::grpc::Body;
 use etched_net::plain::{query_values, text};
 
-/// The checks of the two endpoints, in the order they are run and shown.
+/// The checks that `/livez` and `/readyz` run, in the order in which they are run and reported.
 const LIVEZ: &[&str] = &["serializable_read"];
 const READYZ: &[&str] =
     &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
@@ -86,7 +86,7 @@ async fn unhealthy_reason(member: &MemberState, query: Option<&str>) -> Option<S
     None
 }
 
-/// `/livez`, `/readyz` and their single checks.
+/// Serves `/livez`, `/readyz` and the paths of their individual checks.
 pub(super) async fn check(member: &MemberState, path: &str, query: Option<&str>) -> Response<Body> {
     let Some((endpoint, checks, one)) = split(path) else {
         return text(StatusCode::NOT_FOUND, "404 page not found\n");

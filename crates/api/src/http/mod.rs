@@ -1,5 +1,5 @@
-//! Plain HTTP requests: `/version`, `/health`, `/livez`, `/readyz`, `/metrics`, `/debug/vars`, `/debug/pprof/`; and
-//! those for the JSON gateway, also as WebSockets.
+//! Routes plain HTTP requests: `/version`, `/health`, `/livez`, `/readyz`, `/metrics`, `/debug/vars` and
+//! `/debug/pprof/`, as well as the JSON gateway and its WebSockets.
 
 mod clean_path;
 pub mod half_close;
@@ -43,7 +43,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The kind of a port, which determines the paths that it serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortKind {
-    /// Clients: everything.
+    /// A client port, which serves all client paths.
     Client,
     /// `--listen-metrics-urls`.
     Metrics,
@@ -56,16 +56,16 @@ pub enum PortKind {
 pub enum ConnectionSecurity {
     Plain,
     Tls,
-    /// TLS, and the certificate of the client names a user.
+    /// TLS with a client certificate whose common name identifies a user.
     TlsWithCommonName,
 }
 
-/// The connection of a request.
+/// Information about the connection on which a request arrived.
 pub struct RequestContext {
     pub port: PortKind,
     pub security: ConnectionSecurity,
     pub remote: Option<SocketAddr>,
-    /// Only for HTTP/1, because such a client may close its side before it gets the response.
+    /// Set only for HTTP/1, where a client may half-close the connection before it receives the response.
     pub pending_response: Option<PendingResponse>,
     pub upgraded: Upgraded,
 }
@@ -146,7 +146,7 @@ fn half_close_timeout(path: &str) -> Duration {
     }
 }
 
-/// The response to a request that Go's server would call malformed.
+/// Returns an error response if Go's HTTP server would reject the request as malformed.
 fn reject_malformed(request: &mut Request<HttpRequestBody>) -> Option<Response<Body>> {
     const BAD_REQUEST: &str = "400 Bad Request";
     if !clean_path::unescape(request) {
@@ -212,7 +212,7 @@ async fn serve_peer(
         HttpRequestBody::Hyper(body) | HttpRequestBody::Tracked(body, _) => {
             peer::serve(member, remote, Request::from_parts(head, body)).await
         }
-        // Connections of members never have such bodies.
+        // Peer connections never produce these body types.
         HttpRequestBody::Http2(_) | HttpRequestBody::Messages(_) => {
             text(StatusCode::HTTP_VERSION_NOT_SUPPORTED, "use HTTP/1.1\n")
         }
@@ -295,7 +295,7 @@ async fn route_without_body(
     discard_body(request, response)
 }
 
-/// Go's response to a path with empty segments or dots: a redirect to the clean path.
+/// Redirects a path with empty, `.` or `..` segments to its clean form, as Go does.
 fn redirect_to_clean_path(request: &Request<HttpRequestBody>) -> Option<Response<Body>> {
     if request.method() == Method::CONNECT {
         return None;
@@ -360,7 +360,7 @@ fn render_metrics(api: &Api) -> Vec<u8> {
     out
 }
 
-/// The host whitelist guards plain HTTP against DNS rebinding.
+/// Rejects a request whose host is not on the whitelist, which protects plaintext HTTP against DNS rebinding.
 fn refuse_host(member: &MemberState, headers: &HeaderMap) -> Option<Response<Body>> {
     let allowed = member.config.host_whitelist.as_ref()?;
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();

@@ -41,7 +41,7 @@ pub(super) async fn serve(
     }
 }
 
-/// The rows of the store.
+/// A response body that streams the rows of the database.
 struct StoreChunks(mpsc::Receiver<io::Result<Bytes>>);
 
 impl ChunkSource for StoreChunks {

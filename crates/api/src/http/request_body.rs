@@ -23,7 +23,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The body of a request.
 #[derive(Debug)]
 pub enum HttpRequestBody {
-    /// From hyper: HTTP/1, and requests of other members.
+    /// A body read by hyper, which serves HTTP/1 and peer requests.
     Hyper(hyper::body::Incoming),
     /// From hyper, with a handle that reports when the body is complete.
     Tracked(hyper::body::Incoming, BodyCompletion),
@@ -47,7 +47,7 @@ impl HttpRequestBody {
         }
     }
 
-    /// Whether the body never ends by itself.
+    /// Whether the body is an open-ended stream, which cannot be drained.
     pub(crate) const fn is_endless(&self) -> bool {
         matches!(self, Self::Messages(_))
     }

@@ -7,7 +7,7 @@ use http::{Method, Request, Response, StatusCode};
 use etched_net::grpc::Body;
 use etched_net::plain::{set_content_type, text};
 
-/// Go's response to the path of a directory without its slash at the end.
+/// Redirects a directory path that lacks its trailing slash, as Go does.
 pub(super) fn redirect_to_directory<B>(
     request: &Request<B>,
     directory: &'static str,

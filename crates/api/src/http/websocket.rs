@@ -4,8 +4,8 @@
 //! client ──message──> a piece of the body of a POST to the same path ──> gateway
 //!        <──message── a line of the response <───────────────────────────────┘
 //! ```
-//! As in etcd, only the token in the request's headers is passed on to the call. One message of each direction is in
-//! memory, so a client that does not read delays only its own call.
+//! As in etcd, the token is the only request header that is passed on to the call. Only one message per direction is
+//! held in memory, so a client that does not read delays only its own call.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -41,16 +41,16 @@ use crate::{gateway, v3rpc};
 use etched_net::grpc::Body;
 use etched_net::plain::text;
 
-/// A server hashes the client's key and this text (RFC 6455).
+/// The GUID that the server appends to the client's key before hashing it (RFC 6455).
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Allowance for field names and white space in a client's message, on top of the largest gRPC message in base64.
 const MESSAGE_EXTRA: usize = 64 << 10;
 /// Size of the read buffer of an idle connection.
 const READ_BUFFER: usize = 4 << 10;
-/// How long the close of a connection may take.
+/// Timeout for closing a connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The WebSocket call with which a connection continues after its upgrade request.
+/// Holds the WebSocket call that takes over a connection after a successful upgrade request.
 #[derive(Clone, Default)]
 pub struct Upgraded(Rc<RefCell<Option<WebSocketCall>>>);
 
@@ -137,7 +137,7 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::try_from(token).ok()
 }
 
-/// A call whose messages are those of a WebSocket.
+/// A gateway call whose requests and responses travel as WebSocket messages.
 pub struct WebSocketCall {
     api: Arc<Api>,
     connection: v3rpc::ConnectionRef,
@@ -178,7 +178,7 @@ impl WebSocketCall {
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, receiving).await;
             }
         }
-        // This also answers a close message of the client.
+        // This also replies to the client's close frame, if it sent one.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, out.close()).await;
         Ok(())
     }
@@ -258,7 +258,7 @@ mod tests {
         );
     }
 
-    /// An endless response, and the number of lines that were read.
+    /// An endless response body that counts the lines read from it.
     struct Endless(Arc<AtomicUsize>);
 
     impl ChunkSource for Endless {

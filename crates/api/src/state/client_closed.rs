@@ -15,7 +15,8 @@ pub(crate) fn scope<F: Future>(
     CHECK.scope(Box::new(check), call)
 }
 
-/// Always false for a call over HTTP/2, which is cancelled when its client leaves.
+/// Whether the current call's client has half-closed its connection. Always false over HTTP/2, where a disconnect
+/// cancels the call.
 pub(crate) fn has_client_closed() -> bool {
     CHECK.try_with(|check| check()).unwrap_or(false)
 }

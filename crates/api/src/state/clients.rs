@@ -1,7 +1,8 @@
-//! Counts the requests, bytes and slow watchers of each client, so that an operator finds the one that causes the load.
+//! Counts the requests, bytes and slow watchers of each client, so that an operator can find the source of the load.
 //!
-//! A client is an address. Each of its connections holds its counter, so a request costs a few additions. There are at most
-//! [`CLIENTS_MAX`] counters, because clients in containers get new addresses all the time.
+//! Clients are identified by IP address. Each connection holds a handle to its client's counters, so counting a request
+//! costs only a few additions. At most [`CLIENTS_MAX`] clients are tracked, because clients in containers keep getting
+//! new addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,7 +41,7 @@ pub(crate) struct ClientLoad {
 }
 
 impl ClientCounters {
-    /// The client sent a request.
+    /// Counts one request from the client.
     pub(crate) fn add_request(&self) {
         self.0.requests.fetch_add(1, Ordering::Relaxed);
     }
@@ -104,7 +105,7 @@ impl Clients {
         counts.entry(address).or_default().clone()
     }
 
-    /// The clients that have sent requests.
+    /// Returns the load of each client that has sent a request.
     pub(crate) fn loads(&self) -> Vec<ClientLoad> {
         let by_address = self.by_address.lock().clone();
         let named = by_address.iter().map(|(address, count)| (address.to_string(), count));

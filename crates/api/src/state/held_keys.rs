@@ -1,15 +1,17 @@
-//! Counts the calls of this member that use a key, so that one call does not delete the key of another.
+//! Counts the Lock and Campaign calls on this member that use each key, so that one call does not delete a key that
+//! another still needs.
 //!
 //! ```text
 //! enter ──put or found──> keep? ──leave──> other calls there, or one kept it: the key stays
 //!   ^                                └──> else it is being withdrawn ──withdrawn──┐
 //!   └────────────── waits while the key is being withdrawn <─────────────────────┘
 //! ```
-//! Two calls with the same name and lease have the same key: the second call finds the key that the first has put. The
-//! last of them deletes it, unless one of them keeps it. A call enters before it puts the key, so it never finds a key
-//! that is about to be deleted.
+//! Two calls with the same name and lease share a key: the second call finds the key that the first one put. The last
+//! call to leave deletes the key, unless one of the calls has kept it. A call registers here before it puts the key, so
+//! it never finds a key that is about to be deleted.
 //!
-//! This knows nothing of calls at other members. The deletion compares revisions, so that it spares their keys.
+//! Calls on other members are not tracked. Their keys are safe because the deletion is conditional on the key's
+//! revisions.
 
 use std::collections::HashMap;
 
@@ -23,7 +25,7 @@ use tokio::time::Instant;
 #[derive(Default)]
 pub struct HeldKeys {
     keys: Mutex<HashMap<Bytes, Key>>,
-    /// Woken when the deletion of a key is over.
+    /// Notified when a key's deletion has finished.
     free: Notify,
 }
 
@@ -32,8 +34,8 @@ pub struct HeldKeys {
 pub(crate) struct LastPut {
     pub(crate) created: i64,
     pub(crate) modified: i64,
-    /// True if no call can have acquired the lock with this key by then: the put created the key, or an older key still
-    /// existed after it.
+    /// True if no call can have acquired the lock with this key by the time of the put. That holds if the put created
+    /// the key, or if an older key still existed after the put.
     pub(crate) precedes_win: bool,
 }
 
@@ -45,7 +47,7 @@ struct Key {
     last_put: LastPut,
     /// The highest create revision that a call has asked to keep, or 0.
     kept: i64,
-    /// When the last call has left, if the key is being deleted.
+    /// The time at which the last call left. Set only while the key is being deleted.
     abandoned_at: Option<Instant>,
     /// Whether one of the calls is a Campaign.
     has_campaign: bool,
@@ -55,17 +57,17 @@ struct Key {
 pub(crate) struct PendingDeletion {
     pub(crate) key: Bytes,
     pub(crate) last_put: LastPut,
-    /// When its last call has left.
+    /// The time at which the last call that used the key left.
     pub(crate) abandoned_at: Instant,
     pub(crate) has_campaign: bool,
 }
 
 impl HeldKeys {
-    /// Enters a call. Waits while the key is being deleted.
+    /// Registers a call that uses `key`. Waits while the key is being deleted.
     pub(crate) async fn enter(&self, key: &Bytes) {
         let mut free = std::pin::pin!(self.free.notified());
         loop {
-            // This comes before the check, so that a later change wakes this call.
+            // Register for the notification before checking, so that no wake-up is missed.
             free.as_mut().enable();
             if self.try_enter(key) {
                 return;
@@ -84,7 +86,7 @@ impl HeldKeys {
         state.abandoned_at.is_none()
     }
 
-    /// Called when a Campaign has entered.
+    /// Records that one of the calls that use `key` is a Campaign.
     pub(crate) fn record_campaign(&self, key: &Bytes) {
         if let Some(state) = self.keys.lock().get_mut(key) {
             state.has_campaign = true;
@@ -98,7 +100,7 @@ impl HeldKeys {
         }
     }
 
-    /// Called when the key with this create revision must stay after the calls.
+    /// Marks the key with this create revision to be kept after its calls have ended.
     pub(crate) fn keep(&self, key: &Bytes, created: i64) {
         if let Some(state) = self.keys.lock().get_mut(key) {
             state.kept = state.kept.max(created);

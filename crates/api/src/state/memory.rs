@@ -24,7 +24,7 @@ use crate::admission::{
     AdmissionDecision, AdmissionPolicy, CallerId, Demand, FairSemaphore, Permit, Usage,
 };
 
-/// Requests and responses up to this size need no permit, because their stream alone needs as much memory.
+/// Requests and responses up to this size need no permit, because the stream itself already uses this much memory.
 pub(crate) const SMALL_BYTES: usize = 8 << 10;
 /// Larger responses are never given to a connection in one piece.
 pub(crate) const LARGE_BYTES: usize = 1 << 20;
@@ -33,14 +33,14 @@ pub(crate) const PERMIT_TTL: Duration = Duration::from_secs(1);
 /// How often a blocked holder checks whether it must release its permit.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// The member's memory pools. The module documentation explains who may wait for each one.
 #[derive(Debug)]
 pub(crate) struct Memory {
     /// The memory limit from which the pool sizes are derived.
     pub(crate) limit: Option<usize>,
     /// See [`Budgets::hard_limit`].
     pub(crate) hard_limit: Option<usize>,
-    /// Large writes, from their first bytes to their outcome.
+    /// Large write requests, from the arrival of their first bytes until their outcome is known.
     pub(crate) write_requests: MemoryPool,
     /// All other requests.
     pub(crate) unqueued: MemoryPool,
@@ -50,7 +50,7 @@ pub(crate) struct Memory {
     pub(crate) write_responses: MemoryPool,
     /// Responses that are handed to the connection whole, which is faster. Their memory cannot be reclaimed.
     pub(crate) unsent: MemoryPool,
-    /// Bytes that all watch streams divide among themselves.
+    /// The budget in bytes that all watch streams share.
     pub(crate) events: usize,
     /// The reference count tracks the number of chunked responses in flight.
     pub(crate) senders: Arc<()>,
@@ -62,7 +62,7 @@ impl Memory {
         Self {
             limit,
             hard_limit,
-            // The last fifth is for requests that wait.
+            // The remaining fifth of the request budget is reserved for waiting requests.
             write_requests: MemoryPool::new(requests / 5 * 2),
             unqueued: MemoryPool::new(requests / 5 * 2),
             reads: MemoryPool::new(budgets.read_responses()),
@@ -79,7 +79,8 @@ impl Memory {
         self.limit.map_or(BYTES_MAX, |limit| BYTES_MAX.min(limit / 64))
     }
 
-    /// The limits for large events. Without a memory limit, they all stay in memory.
+    /// Returns the limits above which large watch events are spilled to disk. Without a memory limit, all events stay
+    /// in memory.
     pub(crate) fn spill_limits(&self) -> Option<SpillLimits> {
         let outboxes = self.events;
         self.limit.map(|limit| SpillLimits { outboxes, budget: outboxes.max(limit / 16) })
@@ -156,7 +157,7 @@ impl MemoryPool {
         self.semaphore.load()
     }
 
-    /// Bytes that are free for a caller.
+    /// Returns the number of bytes currently available to `caller`.
     pub(crate) fn capacity_for(&self, caller: CallerId) -> usize {
         let Usage { total: by_all, by_caller } = self.semaphore.used(caller);
         self.bytes.saturating_sub(by_all).min((self.bytes / 2).saturating_sub(by_caller))
@@ -224,7 +225,7 @@ impl MemoryPermit {
         }
     }
 
-    /// Lets the permit expire after `time` from now.
+    /// Makes the permit expire `time` from now.
     pub(crate) fn set_ttl(&mut self, time: Duration) {
         self.expires_at = Instant::now() + time;
     }
@@ -234,12 +235,12 @@ impl MemoryPermit {
         Instant::now() >= self.expires_at
     }
 
-    /// Whether the permit must be released, because it has expired and others wait.
+    /// Whether the permit must be released, because it has expired and other requests are waiting.
     pub(crate) fn must_release(&self) -> bool {
         self.is_expired() && self.has_waiters()
     }
 
-    /// Whether others wait for the pool.
+    /// Whether other requests are waiting for the pool.
     pub(crate) fn has_waiters(&self) -> bool {
         self.permit.has_waiters()
     }

@@ -41,12 +41,12 @@ pub struct Api {
     /// The memory budget for requests and responses.
     pub(super) memory: Memory,
     pub(super) spill: SpillFile,
-    /// Keys that calls of Lock and Campaign use.
+    /// The keys in use by Lock and Campaign calls.
     pub held_keys: Arc<HeldKeys>,
     pub(super) slow_reads: SlowReads,
-    /// Limits the snapshots for clients.
+    /// Limits concurrent Snapshot calls.
     pub(super) snapshots: Arc<Semaphore>,
-    /// Limits the hashes for clients.
+    /// Limits concurrent hash computations requested by clients.
     pub(super) hashes: Arc<Semaphore>,
     /// Counters of each method.
     pub methods: MethodCounters,
@@ -54,7 +54,7 @@ pub struct Api {
     pub clients: Clients,
     /// Each client connection holds a receiver for as long as shutdown should wait for it.
     pub draining: tokio::sync::watch::Sender<()>,
-    /// Each Lock call holds a receiver.
+    /// Each Lock call holds a receiver, so that shutdown can wait for these calls.
     pub locking: tokio::sync::watch::Sender<()>,
     certificate_expiries: Box<CertificateExpiries>,
 }
@@ -65,7 +65,7 @@ pub struct Certificates {
     pub port: &'static str,
     /// When the member's own certificate expires.
     pub own: Option<i64>,
-    /// Kind, name and expiry of other certificates. The names have no characters that a label must escape.
+    /// The kind, name and expiry time of the other certificates. The names need no escaping in a metric label.
     pub others: Vec<(&'static str, String, i64)>,
     /// Whether a certificate file has changed but was rejected.
     pub has_refused_files: bool,
@@ -75,7 +75,7 @@ pub struct Certificates {
 type CertificateExpiries = dyn Fn() -> Vec<Certificates> + Send + Sync;
 
 impl Api {
-    /// Makes the services of a new member.
+    /// Creates the shared service state for a member.
     pub fn new(member: Arc<MemberState>) -> Self {
         let memory = Memory::new(member.raft.budgets);
         let spill = SpillFile::new(Arc::downgrade(&member));
@@ -102,7 +102,7 @@ impl Api {
         }
     }
 
-    /// Adds the function that gives the expiry of certificates for `/metrics`.
+    /// Sets the function that reports certificate expiry times for `/metrics`.
     #[must_use]
     pub fn with_certificates(
         self,
@@ -111,7 +111,8 @@ impl Api {
         Self { certificate_expiries: Box::new(expiries), ..self }
     }
 
-    /// Names the budgets and queues that are in use. There must be none after all clients have left.
+    /// Returns the names of the budgets and queues that are in use. The list must be empty once all clients have
+    /// disconnected.
     pub fn resources_in_use(&self) -> Vec<&'static str> {
         let memory = &self.memory;
         let loads = [

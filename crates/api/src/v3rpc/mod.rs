@@ -53,7 +53,7 @@ pub fn serve(
     if let Some(refused) = head.rejection(needs_host) {
         return ready_response(refused);
     }
-    // As in etcd, a query is a part of the name of the method.
+    // As in etcd, a query string counts as part of the method name.
     let method =
         match Method::from_path(request.uri().path_and_query().map_or("", PathAndQuery::as_str)) {
             Ok(method) => method,
@@ -97,7 +97,7 @@ pub fn serve(
     }
 }
 
-/// Dispatches a call that requires a leader, if an election ends soon.
+/// Dispatches a call that requires a leader while there is none. The call fails unless a leader is elected soon.
 fn dispatch_with_leader(
     call: Call,
     request: Request<GrpcRequestBody>,
@@ -111,7 +111,7 @@ fn dispatch_with_leader(
     })
 }
 
-/// Dispatches a call as soon as this member knows the token of the caller.
+/// Dispatches a call as soon as this member has applied the entry that issued the caller's token.
 fn dispatch_with_credentials(
     call: Call,
     request: Request<GrpcRequestBody>,
@@ -181,7 +181,8 @@ fn check_headers(
     Ok((encoding, deadline))
 }
 
-/// A unary handler gets the origin `o`, the message `m` and its bytes `b`.
+/// Dispatches a call to its handler. In the closures, `o` is the call's context, `m` the decoded message and `b` its
+/// raw bytes.
 fn dispatch<W>(call: Call, request: Request<GrpcRequestBody>, credentials: W) -> ResponseFuture
 where
     W: HasCredentials + Into<Credentials> + 'static,

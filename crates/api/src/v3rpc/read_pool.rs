@@ -1,7 +1,8 @@
-//! Runs long reads on the read pool, so that they do not block the network thread. Callers get its threads in turn.
+//! Runs long reads on the read pool, so that they do not block the network thread. Callers share the pool's threads
+//! fairly.
 //!
-//! The allocator keeps megabytes for each thread that has made a large response. So a read takes the first idle thread,
-//! and further threads run only while reads overlap.
+//! The allocator retains megabytes for each thread that has built a large response. A read therefore takes the first
+//! idle thread, and further threads run only while reads overlap.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -25,13 +26,13 @@ const LIMIT_PER_THREAD: usize = 128 << 20;
 const MICROSECOND_COST: usize = 256;
 
 thread_local! {
-    /// A thread that has entered no pool uses the blocking threads of its own runtime.
+    /// This thread's read pool. Until a pool is entered, reads use the blocking threads of this thread's own runtime.
     static POOL: RefCell<ReadPool> = RefCell::new(ReadPool::without_threads(etched_system::cores()));
 }
 
-/// Owns the threads of a [`ReadPool`]. Each starts when it is needed, and ends after ten idle seconds.
+/// Owns the threads of a [`ReadPool`]. Each thread starts on demand, and exits after ten idle seconds.
 ///
-/// Each thread has a pool of its own, because one pool would use all of its idle threads in turn.
+/// Each thread is a separate single-thread pool, because a shared pool would rotate through all of its idle threads.
 pub struct ReadThreads(Vec<Arc<Pool>>);
 
 impl ReadThreads {
@@ -68,13 +69,13 @@ pub struct ReadPool {
 }
 
 impl ReadPool {
-    /// A pool for tests, which takes turns as on a machine with this many cores.
+    /// Creates a pool without threads of its own, for tests. It admits reads as on a machine with `cores` cores.
     pub fn without_threads(cores: usize) -> Self {
         let turns = FairSemaphore::new(ReadPoolPolicy::new(READ_THREADS, cores));
         Self { turns, threads: Arc::new([]) }
     }
 
-    /// From now on, the long reads of this thread use this pool.
+    /// Makes the current thread run its long reads on this pool.
     pub fn enter(&self) {
         POOL.set(self.clone());
     }

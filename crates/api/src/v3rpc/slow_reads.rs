@@ -10,17 +10,17 @@ use tokio::time::Instant;
 
 /// A small read that takes this long has waited for the disk.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(40);
-/// The same while the page cache is known to be cold.
+/// The corresponding threshold while the page cache is known to be cold.
 const COLD_THRESHOLD: Duration = Duration::from_micros(500);
 
 /// For this long after a slow read, small reads do not run on a network thread.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
-/// When the last slow read was.
+/// Tracks whether a read has been slow recently.
 #[derive(Debug)]
 pub(crate) struct SlowReads {
     since: Instant,
-    /// Milliseconds after `since` at which the last slow read is no longer recent.
+    /// The end of the cooldown, in milliseconds after `since`.
     until: AtomicU64,
 }
 

@@ -4,8 +4,9 @@
 //! Call: limits, gzip, Go's decoding rules ──one valid message──> generated server ──> method of its trait
 //! Call: deadline, gzip, metrics, audit log <──messages or a status──┘
 //! ```
-//! tonic gets neither headers nor bad input, so none of its error texts reaches a client. A service is made for one call,
-//! with the caller and the handles that it uses. It runs on the network thread, and is dropped if the client leaves.
+//! tonic never sees headers or invalid input, so none of its error texts reaches a client. A service value is created
+//! for each call, and holds the caller's identity and the handles that it needs. It runs on the network thread, and is
+//! dropped if the client disconnects.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -43,11 +44,12 @@ pub(super) fn unary(
 ) -> ResponseFuture {
     let method = call.method;
     call.unary_bytes(request, move |api, origin, body| async move {
-        // The call keeps `body` anyway, so an equal copy is dropped.
+        // The call keeps `body` alive anyway, so drop the rewritten copy if it is identical.
         let rewritten = Some(rewrite_like_etcd(method, &body).map_err(malformed)?);
         let body = rewritten.filter(|rewritten| *rewritten != body).unwrap_or(body);
         let Ok(mut response) = route(&api, method, origin, credentials, body).await;
-        // This must not yield: if the call ended here, a lock would be kept for a client that gets an error.
+        // This must not yield. If the call were cancelled here, its client would get an error although it holds the
+        // lock.
         let message = unconstrained(next_message(&mut response)).await?.ok_or_else(mismatch)?;
         check_length(message.len() - PREFIX_LEN)?;
         Ok(message.into())
@@ -91,7 +93,7 @@ fn route(
     let framed = Bytes::from([&[0][..], &(body.len() as u32).to_be_bytes(), &body].concat());
     let request = Request::post(format!("/{}", method.path())).body(Full::new(framed));
     let request = request.expect("the path of a method is a valid URI");
-    // The servers have no common trait for this setting. The size is checked already.
+    // A macro, because the servers share no trait for setting the size limit. The size has already been checked.
     macro_rules! call {
         ($server:expr) => {
             $server.max_decoding_message_size(usize::MAX).call(request)
@@ -117,7 +119,7 @@ fn route(
     }
 }
 
-/// The next message with its prefix. None is the successful end.
+/// Returns the next message with its length prefix, or `None` once the call has succeeded.
 async fn next_message(response: &mut Response<tonic::body::Body>) -> Result<Option<Bytes>, Status> {
     let end = |headers: &HeaderMap| {
         let error = Status::from_header_map(headers).filter(|status| status.code() != Code::Ok);

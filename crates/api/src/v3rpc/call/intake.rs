@@ -23,17 +23,18 @@ use tonic::Status;
 use crate::state::Api;
 use crate::state::memory::{MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
 
-/// A request up to this size does not wait while there is room. It may be a transaction that needs no quorum.
+/// A request up to this size skips the queue while the unqueued pool has room, because it may be a transaction that
+/// needs no quorum.
 const UNQUEUED_BYTES_MAX: usize = 128 << 10;
-/// A client has stalled if it sends less than [`SMALL_BYTES`] in this many ticks. Ticks are counted, because this
-/// process may be paused too.
+/// A client has stalled if it sends less than [`SMALL_BYTES`] in this many timer ticks. Counting ticks rather than
+/// elapsed time avoids blaming the client when this process is paused.
 const STALL_TICKS: u32 = 10;
-/// It has also stalled if its request takes longer than this.
+/// A client also counts as stalled if its request takes longer than this to arrive.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_secs(60);
 /// The pool always fits this many messages of the maximum size. One JSON message may need eight times that size.
 const MESSAGES_MIN: usize = 10;
 
-/// The memory of one request. A small one allocates nothing here.
+/// The memory reservation of one request. Small requests need none, and cause no allocation here.
 #[derive(Default)]
 pub(crate) struct RequestMemory(Option<Box<State>>);
 
@@ -67,7 +68,8 @@ pub(crate) async fn next(
 }
 
 impl RequestMemory {
-    /// Ready if more of the request may be read. To be called whenever its task runs, until it has arrived.
+    /// Returns `Ready` if more of the request may be read. Must be called each time the request's task is polled, until
+    /// the whole request has arrived.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -148,8 +150,8 @@ impl State {
 }
 
 impl Admitted {
-    /// Whether a slow sender is blocking other requests and its whole request fits into the unqueued pool. The move
-    /// therefore never causes a rejection.
+    /// Whether a slow sender is blocking other requests and its whole request fits into the unqueued pool. Because the
+    /// request fits, moving it there never causes a rejection.
     fn can_move_to_unqueued(&self, api: &Api, arrival: ReceiveProgress) -> bool {
         self.ticks >= STALL_TICKS
             && arrival.received < arrival.expected

@@ -44,7 +44,7 @@ const GZIP_INLINE_BYTES: usize = 64 << 10;
 /// largest method's, and would move it several times.
 pub type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>>>>;
 
-/// The data of a connection that its calls share.
+/// The connection state that all calls on a connection share.
 pub type ConnectionRef = Rc<ConnectionInfo>;
 
 /// The addresses, counters and shutdown state of a connection.
@@ -61,7 +61,7 @@ pub struct ConnectionInfo {
     pub redirects: Redirects,
     /// Becomes true when the server stops.
     pub stop: watch_channel::Receiver<bool>,
-    /// A receiver of [`Api::draining`]. None for a connection of another member.
+    /// A receiver of [`Api::draining`], or `None` for a peer connection.
     pub drain_guard: Cell<Option<watch_channel::Receiver<()>>>,
 }
 
@@ -79,7 +79,7 @@ pub(super) struct Call {
     pub(super) origin: CallContext,
     pub(super) method: Method,
     pub(super) encoding: Encoding,
-    /// When the client gives up.
+    /// The client's deadline.
     pub(super) deadline: Option<Deadline>,
     pub(super) guard: CallGuard,
     pub(super) client: Client,
@@ -144,7 +144,7 @@ impl Call {
         // and for apply.
         let (body, origin, _intake) = self.read_unary_body(reader).await?;
         if redirect::applies(self) {
-            // Boxed, because the future of a call should be small.
+            // Boxed to keep the call's future small.
             Box::pin(redirect::admit(self, &body)).await?;
         }
         let request = PendingRequest::begin(body.clone());
@@ -157,14 +157,15 @@ impl Call {
         let result = self.log_outcome(request, result);
         match (result?, self.encoding) {
             (message, Encoding::Identity) => Ok(message),
-            // It was compressed under its memory permit.
+            // A large message was already compressed under its memory permit.
             (message, Encoding::Gzip) if message.is_large() => Ok(message),
             (message, Encoding::Gzip) if message.len() <= GZIP_INLINE_BYTES => message.gzip(),
             (message, Encoding::Gzip) => Box::pin(self.compress(message)).await,
         }
     }
 
-    /// A response counts as unsent while it waits for a thread. The caller boxes this, so that other calls stay small.
+    /// Compresses a response on the read pool, and charges it to the unsent budget in the meantime. The caller boxes
+    /// this future to keep the futures of other calls small.
     async fn compress(&self, message: Framed) -> Result<Framed, Status> {
         let _unsent = self.api.memory.unsent.force_acquire(self.origin.caller, message.len());
         on_read_pool(self.origin.caller, move || message.gzip()).await
@@ -178,7 +179,8 @@ impl Call {
         Err(status)
     }
 
-    /// Logs a slow or audited request. The values are passed by value, because the future would otherwise reserve space for them.
+    /// Logs a slow or audited request. The arguments are passed by value, because the call's future would otherwise
+    /// reserve space for them.
     fn log_outcome(
         &self,
         request: PendingRequest,
@@ -194,7 +196,7 @@ impl Call {
         result
     }
 
-    /// Ends `work` at the deadline of the client.
+    /// Cancels `work` at the client's deadline.
     pub(super) fn with_deadline<T>(
         &self,
         work: impl Future<Output = Result<T, Status>>,
@@ -262,7 +264,7 @@ impl Call {
                     Framed::Whole(bytes) => {
                         self.api.memory.count_unsent(self.origin.caller, bytes).into()
                     }
-                    // It has a permit already.
+                    // A large message already holds a memory permit.
                     large @ Framed::Large(_) => large,
                 };
                 grpc::unary(message, self.encoding, self.deadline)
@@ -292,8 +294,8 @@ pub(super) fn decode<M: Message + Default>(
     }
 }
 
-/// Decodes a message of a stream. Its fields are copies, because they may be kept for long, and would otherwise keep
-/// the whole buffer of the connection in memory.
+/// Decodes a message of a stream. Its fields are copied, because they may be kept for a long time and would otherwise
+/// keep the connection's whole buffer in memory.
 pub(super) fn decode_streamed<M: Message + Default>(
     method: Method,
     body: Bytes,
@@ -307,7 +309,7 @@ pub(super) fn decode_streamed<M: Message + Default>(
     })
 }
 
-/// Rewrites a message that prost refuses, so that prost reads it as etcd's decoder does.
+/// Rewrites a message that prost rejects into a form that prost decodes the same way as etcd decodes the original.
 pub(super) fn rewrite_like_etcd(method: Method, body: &[u8]) -> Result<Bytes, Malformed> {
     // The health service is not etcd's, and none of its messages are in the schema.
     let known = Schema::get().method(method.path()).ok_or(Malformed::Wire)?;

@@ -85,12 +85,12 @@ impl Redirects {
         }
     }
 
-    /// Ends when the connection should get GOAWAY.
+    /// Completes when the connection should be sent GOAWAY.
     pub async fn until_closing(&self, member: &MemberState) {
         if member.lifecycle.is_published() && !member.config.has(Gate::RedirectClients) {
             return std::future::pending().await;
         }
-        // Boxed, because an idle connection should be small.
+        // Boxed to keep idle connections small.
         Box::pin(async {
             tokio::select! {
                 () = self.closing() => {}
@@ -134,7 +134,8 @@ fn is_redirected(call: &Call, phase: Phase) -> bool {
     is_unfit && call.client == Client::Go && call.api.member.config.has(Gate::RedirectClients)
 }
 
-/// The phases in which a watch should move. One that requires a leader gets etcd's error if there is none.
+/// Returns a test for the phases in which a watch should move to another member. A watch that requires a leader does
+/// not move when quorum is lost, because it receives etcd's "no leader" error instead.
 fn misses_events(call: &Call) -> fn(Phase) -> bool {
     fn lags(phase: Phase) -> bool {
         [Impairment::Unpublished, Impairment::Behind, Impairment::CutOff]
@@ -198,8 +199,8 @@ pub(in crate::v3rpc) fn stream(
     Box::pin(async move {
         let admitted = async {
             refuse_if_redirected(&call).await?;
-            // A renewal has its own timeouts, after which its client tries another member. A watch would be silent, and
-            // its client would believe that nothing changes.
+            // A renewal need not wait here: it has its own timeouts, after which its client tries another member. A
+            // watch would stay silent, and its client would assume that nothing has changed.
             if call.method == Method::Watch || call.client == Client::Gateway {
                 wait_until_published(&call).await?;
             }
@@ -212,7 +213,8 @@ pub(in crate::v3rpc) fn stream(
     })
 }
 
-/// Ends when a watch stream should end with [`Error::Redirect`]. Poll it only while no response of the stream waits.
+/// Completes when a watch stream should end with [`Error::Redirect`]. Poll it only while the stream has no queued
+/// responses.
 pub(in crate::v3rpc) type WatchMove = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// If the feature gate is enabled, moves a Go client's stream to another member, provided that all its watchers set
@@ -236,7 +238,7 @@ pub(in crate::v3rpc) fn watch_move(call: &Call, stream: &Arc<Stream>) -> Option<
     }))
 }
 
-/// Waits until the phase has matched for the time `lasting` without a break.
+/// Waits until `matches` has held continuously for `lasting`.
 async fn until_lasting(lifecycle: &Lifecycle, matches: fn(Phase) -> bool, lasting: Duration) {
     loop {
         lifecycle.wait_for(matches).await;
@@ -268,7 +270,7 @@ async fn wait_until_published(call: &Call) -> Result<(), Status> {
         // The client must get the GOAWAY first, or it could repeat the call on this connection.
         sleep(HOLD).await;
     };
-    // Boxed, because the future of a stream should be small.
+    // Boxed to keep the stream's future small.
     Box::pin(async {
         tokio::select! {
             biased;

@@ -1,6 +1,6 @@
 //! Logs slow requests with etcd's messages and fields: the request, the size of its response, and its client.
 //!
-//! A quick request costs nothing here. Keys are cut and quoted, and values are only counted.
+//! A fast request incurs no logging cost. Keys are truncated and quoted, and values are logged only by size.
 
 use std::cell::RefCell;
 use std::marker::PhantomData;
@@ -49,7 +49,7 @@ impl PendingRequest {
         Self { slot, _thread: PhantomData }
     }
 
-    /// If the request has taken longer than `slow_request_time`, returns its time and its message.
+    /// If the request has taken longer than `slow_request_time`, returns its duration and its message.
     pub(crate) fn slower_than(&self, slow_request_time: Duration) -> Option<(Duration, Bytes)> {
         IN_FLIGHT.with_borrow(|slots| {
             let (began, asked) = slots.all[self.slot as usize].as_ref()?;
@@ -61,7 +61,7 @@ impl PendingRequest {
 
 impl Drop for PendingRequest {
     fn drop(&mut self) {
-        // At the end of the thread, its thread-locals may be gone.
+        // Thread-locals may already be destroyed if the thread is exiting.
         let _ = IN_FLIGHT.try_with(|slots| {
             let mut slots = slots.borrow_mut();
             slots.all[self.slot as usize] = None;
@@ -94,7 +94,7 @@ const NO_STATS: RequestStats =
     RequestStats { request_count: -1, request_bytes: -1, response_count: -1, response_bytes: -1 };
 
 impl SlowRequest<'_> {
-    /// Logs the lines whose time limits are exceeded.
+    /// Logs a warning for each threshold that the request exceeded.
     #[cold]
     pub(crate) fn report(&self) {
         let config = &self.member.config;
@@ -106,7 +106,7 @@ impl SlowRequest<'_> {
         }
     }
 
-    /// A read is not applied, but etcd logs it as if it were.
+    /// Logs a slow read as a slow apply, as etcd does, although reads are not applied.
     fn report_read(&self, expected: Duration) {
         let prefix = match self.method {
             Method::Range => "read-only range ",
@@ -163,7 +163,7 @@ impl SlowRequest<'_> {
             .is_ok_and(|request| check::is_read_only(&request))
     }
 
-    /// `range_response_count:5 `, if the whole response is in memory.
+    /// Formats a field such as `range_response_count:5 `, if the whole response is in memory.
     fn format_range_counts(&self) -> String {
         let Some(response) = self.response_body() else { return String::new() };
         let count = |range: &pb::RangeResponse| format!("range_response_count:{}", range.kvs.len());

@@ -1,7 +1,7 @@
 //! Sends a response in chunks from its own task, as fast as the client reads.
 //!
-//! A stream that is not read holds about three chunks that cannot be reclaimed. So chunks are copies that keep no
-//! larger buffer alive, and they shrink as more responses are in flight.
+//! A stream whose client is not reading holds about three chunks that cannot be reclaimed. Chunks are therefore copies,
+//! which keep no larger buffer alive, and they shrink as more responses are in flight.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -63,8 +63,8 @@ impl Sender {
         self.pieces.send(Ok(piece)).await.map_err(|_| cancelled())
     }
 
-    /// Sends `data` until it is empty or the permit must be released. That is the case if others wait, and the client
-    /// has stalled or the permit has expired.
+    /// Sends `data` until it is empty or the permit must be released. The permit must be released if other requests are
+    /// waiting and either the client has stalled or the permit has expired.
     pub(crate) async fn send_with_permit(
         &self,
         data: &mut Bytes,
@@ -75,7 +75,8 @@ impl Sender {
         self.send_until(data, should_stop).await
     }
 
-    /// Sends `data` until it is empty, or `should_stop` is true for the ticks since the last piece.
+    /// Sends `data` until it is empty or `should_stop` returns true. `should_stop` receives the number of ticks since
+    /// the last piece was sent.
     pub(crate) async fn send_until(
         &self,
         data: &mut Bytes,
@@ -144,7 +145,7 @@ where
 /// The pieces of a message after the first.
 struct RemainingChunks {
     pieces: Receiver,
-    /// Bytes that are not sent yet. If the stream ends before, it ends with an error.
+    /// Number of bytes still to send. If the stream ends early, it ends with an error.
     left: usize,
 }
 
@@ -163,7 +164,7 @@ impl ChunkSource for RemainingChunks {
     }
 }
 
-/// The status if the client has left.
+/// The status of a call whose client has disconnected.
 fn cancelled() -> Status {
     Status::cancelled("context canceled")
 }

@@ -1,7 +1,7 @@
 //! Estimates from the key index how much a request reads and returns. It reads no record.
 //!
-//! The store may change before the request runs, and it is not known which branch of a transaction will run. So an
-//! estimate decides only when a request runs, and never what it does.
+//! The store may change before the request runs, and it is not known which branch of a transaction will run. An
+//! estimate therefore affects only when a request runs, never its result.
 
 use bytes::Bytes;
 use etched_mvcc::{RangeMeasurement, Reader};
@@ -12,7 +12,7 @@ use pb::request_op::Request as Op;
 
 /// The cost of visiting a key in the index. Work is measured in bytes.
 const VISIT_COST: usize = 32;
-/// The same for deleting a key.
+/// The cost of deleting a key.
 pub(crate) const DELETE_COST: usize = 512;
 /// Bytes of memory for each key of a response, in addition to its record.
 pub(crate) const KEY_BYTES: usize = 64;
@@ -22,12 +22,12 @@ const QUICK_KEYS: usize = 512;
 const QUICK_RANGES: usize = 512;
 const UNKNOWN_COST: usize = 64 << 10;
 
-/// What a request needs.
+/// The estimated cost of a request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Estimate {
-    /// Its work, in bytes that are read or in their equivalent.
+    /// The request's work, in bytes read or their equivalent.
     pub(crate) work: usize,
-    /// Bytes of its response.
+    /// The size of the response in bytes.
     pub(crate) response_bytes: usize,
     /// Whether `response_bytes` is a guess, because the estimate was quick.
     pub(crate) is_rough: bool,
@@ -53,17 +53,17 @@ impl Estimate {
 /// Makes the estimate for one request.
 pub(crate) struct Estimator<'a> {
     reader: &'a Reader,
-    /// How many more keys and ranges it may look at. None: all.
+    /// How many more keys and ranges may be examined, or `None` for no limit.
     budget: Option<(usize, usize)>,
 }
 
 impl<'a> Estimator<'a> {
-    /// For the network thread. Its time does not depend on the size of the store.
+    /// Creates an estimator for the network thread. Its running time does not depend on the size of the store.
     pub(crate) const fn quick(reader: &'a Reader) -> Self {
         Self { reader, budget: Some((QUICK_KEYS, QUICK_RANGES)) }
     }
 
-    /// For the read pool.
+    /// Creates an estimator that examines every key, for use on the read pool.
     pub(crate) const fn exact(reader: &'a Reader) -> Self {
         Self { reader, budget: None }
     }
@@ -141,7 +141,7 @@ impl<'a> Estimator<'a> {
             keys_only,
             ..range.clone()
         };
-        // At an old revision and with filters, even a few keys may take long to find.
+        // At an old revision or with filters, even a few keys may take long to find.
         let is_plain = pb::RangeRequest { serializable: false, ..in_key_order.clone() } == plain;
         let (request, looks_at) = match self.budget {
             Some((keys, _)) if !range.range_end.is_empty() => (plain, limit.min(keys.max(1))),
@@ -156,7 +156,8 @@ impl<'a> Estimator<'a> {
         let visited = if is_sorted || !is_plain { count } else { returned };
         Estimate {
             work: bytes.saturating_add(visited * VISIT_COST),
-            // `returned` includes keys that a filter drops. No record is smaller than a quarter of the overhead.
+            // `returned` includes keys that a filter drops, so cap the per-key overhead at four times the record bytes.
+            // No record is smaller than a quarter of that overhead.
             response_bytes: bytes
                 .saturating_add((returned * KEY_BYTES).min(bytes.saturating_mul(4))),
             is_rough: is_guess || measured < returned,

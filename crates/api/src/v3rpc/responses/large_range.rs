@@ -89,7 +89,7 @@ struct WindowedRange {
     left: usize,
     /// How many of the `left` bytes are already sent.
     sent: usize,
-    /// The size of a window that the client can take in time.
+    /// The largest window that the client is expected to read in time.
     window_max: usize,
     /// Whether a window has shown that the records are scattered.
     scattered: bool,
@@ -113,7 +113,8 @@ impl WindowedRange {
         to.send(end).await
     }
 
-    /// Makes the whole compressed message, because its length is known only at the end.
+    /// Builds the whole compressed message in memory, because its length must be sent first but is known only at the
+    /// end.
     async fn compress(mut self, start: Bytes, end: Bytes) -> Result<(Bytes, MemoryPermit), Status> {
         let api = Arc::clone(&self.api);
         let bytes = self.left.min(self.default_window_bytes());
@@ -193,7 +194,7 @@ impl WindowedRange {
                 Some(large) => large,
                 None => self.wait_with_pin_timeout(pool.acquire(self.caller, usual)).await,
             };
-            // A larger window would not help for the last part.
+            // Accept scattered records if the window is already as large as is useful, as it is for the last part.
             match self.window(self.scattered || usual == most, permit).await? {
                 (Some(window), permit) => return Ok((window, permit)),
                 (None, _) => self.scattered = true,

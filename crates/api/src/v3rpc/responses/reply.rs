@@ -1,4 +1,4 @@
-//! Encodes the response of a handler, and makes the statuses that several services share.
+//! Encodes handler responses, and builds the statuses that several services share.
 
 use etched_apply::error::Error;
 use etched_proto::raw::Wire;
@@ -27,7 +27,8 @@ pub(crate) fn check_length(length: usize) -> Result<(), Status> {
     Ok(())
 }
 
-/// The status for a response that does not belong to its request. That is a bug in apply, and the outcome is unknown.
+/// The status for an apply result of the wrong type for its request. This indicates a bug in apply, and the request's
+/// outcome is unknown.
 pub(crate) fn mismatch() -> Status {
     debug_assert!(false, "apply answered another request");
     Status::internal("etched: the answer does not belong to the request")

@@ -42,7 +42,7 @@ pub(crate) struct Sender {
 pub(crate) struct Disconnected;
 
 impl ResponseStream {
-    /// Makes the two ends of a stream: for the task, and for the response.
+    /// Creates both ends of a stream: the sender for the producing task, and the response body.
     pub(crate) fn new(api: Arc<Api>, method: Method) -> (Sender, Self) {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
         let sender = Sender { sender, chunk: Chunk::default() };
@@ -58,7 +58,7 @@ impl Sender {
         if self.chunk.framed.len() >= CHUNK_BYTES { self.flush().await } else { Ok(()) }
     }
 
-    /// Sends a message that has its prefix.
+    /// Sends a message that already has its gRPC length prefix.
     pub(crate) async fn send_framed(&mut self, message: Bytes) -> Result<(), Disconnected> {
         self.chunk.framed.unsplit(message.into());
         self.chunk.messages += 1;
@@ -89,7 +89,7 @@ pub(crate) async fn run(
         () = stopped => Err(Error::Stopped.into()),
     };
     if let Err(status) = end {
-        // The client may be gone, and needs no status then.
+        // If the client has disconnected, it needs no status.
         let _ = to.send(Err(status)).await;
     }
 }

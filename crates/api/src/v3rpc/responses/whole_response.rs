@@ -27,11 +27,11 @@ use crate::v3rpc::read_pool::{on_read_pool, on_read_pool_with_cost};
 use etched_net::grpc::{Framed, PREFIX_LEN};
 use etched_net::origin::{CallContext, CallerId};
 
-/// The extra time that a slow client gets if its response cannot be spilled to disk. After it, the call fails if others
-/// wait.
+/// The extra time that a slow client gets if its response cannot be spilled to disk. After this time, the call fails if
+/// other requests are waiting for memory.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Memory for a response that is not made yet.
+/// Memory reserved for a response that has not been built yet.
 pub(crate) enum Reservation {
     /// The response is expected to be sent without chunking.
     Whole(Option<MemoryPermit>),
@@ -112,7 +112,7 @@ pub(crate) fn as_txn(op: pb::request_op::Request) -> pb::TxnRequest {
 /// Encodes and sends a response.
 ///
 /// # Errors
-/// The response is larger than a message may be.
+/// Fails if the response exceeds the maximum message size.
 pub(crate) async fn send(
     api: Arc<Api>,
     origin: CallContext,

@@ -61,12 +61,12 @@ impl AuthService {
         }
     }
 
-    /// Proposes the request of the client, whose response has only a header.
+    /// Proposes the client's request, for methods whose response is only a header.
     async fn forward(&self, kind: RequestKind) -> Result<Header, Status> {
         Ok(self.propose(&self.credentials, kind, &self.body).await?.0)
     }
 
-    /// Proposes the request of the client, which asks for names.
+    /// Proposes the client's request, for methods that return a list of names.
     async fn propose_for_names(&self, kind: RequestKind) -> Result<(Header, Vec<String>), Status> {
         match self.propose(&self.credentials, kind, &self.body).await? {
             (header, AuthResponse::Names(names)) => Ok((header, names)),
@@ -74,15 +74,15 @@ impl AuthService {
         }
     }
 
-    /// Checks the password. Returns the revision of the auth store at the check.
+    /// Verifies the password. Returns the auth store's revision at the time of the check.
     async fn check_password(&self, request: &pb::AuthenticateRequest) -> Result<u64, Error> {
         let stored = || self.member.auth.password(&request.name);
         let revision = self.member.auth.passwords.check(&request.password, stored).await?;
         revision.ok_or(Error::AuthFailed)
     }
 
-    /// Hashes a password for the log. A caller that may not change users is refused before the costly hash. Apply checks
-    /// the permission again.
+    /// Hashes a password for the raft log. A caller without permission to change users is rejected before the costly
+    /// hash. Apply checks the permission again.
     async fn hash_password(&self, password: String) -> Result<String, Error> {
         Passwords::check_length(&password)?;
         if self.member.auth.is_enabled() {
@@ -95,9 +95,9 @@ impl AuthService {
 
 #[tonic::async_trait]
 impl Auth for AuthService {
-    /// Rejects a grant that would report success but leave an older permission in force. Apply must behave as in etcd.
-    /// Revoking and then granting would not be atomic: in between, the role's reads would fail and its watches would
-    /// end.
+    /// Rejects a grant that would report success but leave an older permission in force. This cannot be fixed in apply,
+    /// which must behave as in etcd. Revoking and then granting would not be atomic: in between, the role's reads would
+    /// fail and its watches would end.
     async fn role_grant_permission(
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
@@ -168,7 +168,7 @@ impl Auth for AuthService {
             let (header, AuthResponse::Token { assigned, revision }) = response else {
                 return Err(mismatch());
             };
-            // The password may have been changed between its check and the token.
+            // The password may have changed between its verification and the issuing of the token.
             if checked != self.member.auth.revision() {
                 tracing::info!("revision when password checked became stale; retrying");
                 continue;

@@ -33,10 +33,10 @@ use crate::v3rpc::responses::whole_response::{self, Reservation, as_txn, check_s
 use etched_net::grpc::{Framed, Method};
 use etched_net::origin::{CallContext, CallerId};
 
-/// Ranges up to this number of keys are answered on the network thread. Larger ones use the read pool, so that other
-/// requests of the thread do not wait for them.
+/// Ranges of up to this many keys are served on the network thread. Larger ones use the read pool, so that they do not
+/// delay the thread's other requests.
 const INLINE_KEYS_MAX: i64 = 500;
-/// The same for a range with a sort or without a limit, as locks and elections read them.
+/// The corresponding limit for a range that is sorted or has no limit, such as those that locks and elections read.
 const INLINE_UNBOUNDED_KEYS_MAX: usize = 32;
 /// A transaction that reads more record bytes than this uses the read pool. The limit on unsent data would not throttle
 /// a flood of them, because compares add nothing to the response.
@@ -56,7 +56,6 @@ pub(crate) async fn range(
     if !request.serializable {
         api.member.wait_for_linearizable_read().await?;
     }
-    // Boxed, because the future of a small read should be small.
     let auth_revision = match api.member.auth.is_enabled() {
         true => api.member.authorize(credentials.credentials(), Action::Range(&request))?,
         false => 0,
@@ -70,7 +69,7 @@ pub(crate) async fn range(
         api.slow_reads.record_with_cache(started, || api.member.reader.is_cold());
         small
     } else {
-        // Boxed, because the future of a small read should be small.
+        // Boxed to keep the future of a small read small.
         Box::pin(range_on_pool(Arc::clone(&api), origin, request)).await
     };
     let result = api.member.check_auth_revision(auth_revision).map_err(Status::from).and(result);
@@ -103,7 +102,8 @@ async fn read_range_on_pool(
         let most = reading.memory.unchunked_bytes_max(caller);
         let (response, revision) =
             reading.member.reader.range_bounded(&request, most).map_err(read_error)?;
-        // Only a read that could have run on the network thread shows that such reads are slow.
+        // Record the duration only if the read could have run on the network thread. Larger reads say nothing about
+        // whether inline reads are slow.
         if matches!(response, RangeResult::Complete(_))
             && (request.range_end.is_empty()
                 || request.revision == 0 && is_small(&reading.member, &request))
@@ -194,7 +194,7 @@ fn range_inline(
     respond(&response).map(Some)
 }
 
-/// The decoded message is checked before the future is made, so that the future does not need it.
+/// Serves a Put. The decoded message is validated before the future is created, so that the future need not hold it.
 pub(crate) fn put<W: HasCredentials>(
     api: Arc<Api>,
     origin: CallContext,
@@ -237,8 +237,8 @@ fn normalise(member: &MemberState, request: &impl prost::Message, body: &mut Byt
     }
 }
 
-/// Decodes a transaction. One that is nested too deeply is refused as in etcd, because each level needs at least one
-/// operation. After that, `body` has a form that etcd and etched decode in the same way.
+/// Decodes a transaction. One that is nested too deeply is rejected as in etcd, where each level counts as at least one
+/// operation. On return, `body` is in a form that etcd and etched decode identically.
 fn decode_txn(body: &mut Bytes, max_ops: usize) -> Result<pb::TxnRequest, Status> {
     if txn::depth(body) > txn::DEPTH_MAX.min(max_ops.saturating_add(1)) {
         rewrite_like_etcd(Method::Txn, body).map_err(malformed)?;
@@ -250,7 +250,8 @@ fn decode_txn(body: &mut Bytes, max_ops: usize) -> Result<pb::TxnRequest, Status
     })
 }
 
-/// The message is decoded and checked before the future is made, so that the future does not need it.
+/// Serves a Txn. The message is decoded and validated before the future is created, so that the future need not hold
+/// it.
 pub(crate) fn txn<W: HasCredentials>(
     api: Arc<Api>,
     origin: CallContext,
@@ -272,15 +273,15 @@ pub(crate) fn txn<W: HasCredentials>(
     }
 }
 
-/// The result of the check of a transaction.
+/// A validated transaction, classified by how it must be served.
 enum CheckedTxn {
     Reads(Box<pb::TxnRequest>),
-    /// It has deletions that have to be measured first.
+    /// A write whose deletions must be measured before it is proposed.
     DeletesMany(Vec<pb::DeleteRangeRequest>, Estimate),
     Writes(Estimate),
 }
 
-/// Checks a transaction, also against the quota.
+/// Validates a transaction, and checks it against the quota.
 fn check_txn(member: &MemberState, body: &mut Bytes) -> Result<CheckedTxn, Status> {
     let request = decode_txn(body, member.config.max_txn_ops)?;
     check::txn(&request, member.config.max_txn_ops).map_err(status)?;
@@ -347,7 +348,7 @@ fn txn_inline(
     respond(&RawTxnResponse { header: Some(api.member.header(revision)), ..response }).map(Some)
 }
 
-/// As [`txn_inline`], for one that may be slow or large.
+/// Like [`txn_inline`], but for a transaction that may be slow or large.
 async fn txn_on_pool(
     api: Arc<Api>,
     origin: CallContext,
@@ -394,7 +395,7 @@ pub(crate) async fn compact(
     respond(&pb::CompactionResponse { header: Some(api.member.header(revision)) })
 }
 
-/// The status for an error of the request checks.
+/// Converts a request validation error into a status.
 pub(crate) fn status(error: etched_mvcc::Error) -> Status {
     Error::from_mvcc(&error).map_or_else(|| Status::unknown(error.to_string()), Status::from)
 }

@@ -23,7 +23,8 @@ use crate::v3rpc::responses::whole_response::{self, Reservation};
 use etched_net::grpc::Framed;
 use etched_net::origin::CallContext;
 
-/// A longer list of leases is sorted and encoded on the read pool. So is a list whose keys have to be checked.
+/// A list with more leases than this is sorted and encoded on the read pool, as is any list that needs permission
+/// checks on its keys.
 const INLINE_LEASES_MAX: usize = 1000;
 /// Bytes of memory for each lease of a list.
 const LISTED_BYTES: usize = 16;
@@ -48,7 +49,7 @@ pub(crate) async fn grant(
     respond(&pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
 }
 
-/// An id that no lease has. A client may have chosen the next one for its own lease.
+/// Returns an unused lease ID. The next generated ID may be taken, because clients can choose their own IDs.
 fn unused_id(member: &MemberState) -> i64 {
     loop {
         let id = member.raft.next_lease_id();
@@ -103,7 +104,7 @@ pub(crate) async fn time_to_live(
     let needs_rights =
         !response.keys.is_empty() || api.member.may_lose_authentication(&credentials);
     if is_forwarded && needs_rights {
-        // The leader checked no permissions, and this member may not have applied a revocation yet.
+        // The leader checked no permissions, and this member may not yet have applied an entry that revokes one.
         let catch_up = api.member.wait_for_linearizable_read();
         Box::pin(rights::check_current(&api.member, &credentials, catch_up, check)).await?;
     } else {
@@ -113,7 +114,7 @@ pub(crate) async fn time_to_live(
     whole_response::send(api, origin, reserved, response).await
 }
 
-/// The keys of a lease as a response names them.
+/// The keys of a lease, as listed in a response.
 struct ResponseKeys<'a>(&'a [Bytes]);
 
 impl LeaseKeys for ResponseKeys<'_> {
@@ -160,7 +161,7 @@ async fn local_time_to_live(
     Ok(Some(pb::LeaseTimeToLiveResponse {
         header: None,
         id: request.id,
-        // This member has lost the leadership, or has only just got it, and does not know the remaining time.
+        // The remaining time is unknown if this member has just lost or gained leadership.
         ttl: lease.remaining.ok_or(Error::LeaderChanged)?,
         granted_ttl: lease.granted,
         keys: lease.keys,

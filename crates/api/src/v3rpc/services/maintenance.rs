@@ -49,8 +49,8 @@ pub(crate) async fn require_root(
 }
 
 impl MaintenanceService {
-    /// Adds a header while a WAL write hangs. Reads still succeed then, so `etchedutl status` has no other evidence at a
-    /// port without metrics.
+    /// Builds the Status response, with an extra header while a WAL write is hanging. Reads still succeed in that
+    /// state, so `etchedutl status` has no other way to detect it on a port without metrics.
     fn status_response(&self, status: pb::StatusResponse) -> Response<pb::StatusResponse> {
         let mut response = Response::new(status);
         let pending = self.member.metrics.log_times.write_pending(clock::now());
@@ -123,7 +123,7 @@ impl Maintenance for MaintenanceService {
 
     async fn hash(&self, _: Request<pb::HashRequest>) -> Reply<pb::HashResponse> {
         require_root(&self.member, &self.credentials).await?;
-        // This waits here, and not on a thread of the read pool, because it may take long.
+        // Wait here rather than on a read pool thread, because the commit may take a long time.
         super::commit::commit(&self.member).await?;
         let member = Arc::clone(&self.member);
         let work = move || {

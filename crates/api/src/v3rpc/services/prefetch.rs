@@ -1,7 +1,7 @@
 //! Reads the previous values that a write needs before it is proposed, while the page cache is cold.
 //!
-//! Otherwise apply would wait for the disk, and with it all other writes. This only fills caches, so it never changes
-//! what a write does.
+//! Otherwise apply would block on the disk, which would delay all other writes. Prefetching only fills caches, so it
+//! never changes the result of a write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +21,10 @@ pub const BLOCKING_THREADS: usize = 32;
 /// After this time, the write is proposed anyway.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Limits the prefetches of the process, also while the disk hangs. Further writes wait for a permit.
+/// Limits concurrent prefetches for writes across the process, even while the disk hangs. Further writes wait for a
+/// permit.
 static FOR_WRITES: Semaphore = Semaphore::const_new(16);
-/// The same for Gets, so that a flood of them holds up no write.
+/// A separate limit for Gets, so that a flood of them cannot delay writes.
 static FOR_RANGES: Semaphore = Semaphore::const_new(8);
 
 pub(crate) async fn run(api: &Api, request: &pb::TxnRequest) {
@@ -38,7 +39,8 @@ pub(crate) async fn run(api: &Api, request: &pb::TxnRequest) {
     }
 }
 
-/// The same for a range of one key. It would otherwise wait for the disk on one of the few threads of the read pool.
+/// Prefetches the record for a single-key range, which would otherwise block one of the read pool's few threads on the
+/// disk.
 pub(crate) async fn for_range(api: &Arc<Api>, request: &pb::RangeRequest) {
     let reader = &api.member.reader;
     if request.range_end.is_empty()

@@ -85,7 +85,8 @@ async fn send_chunks(
 ) -> Result<(), Status> {
     let memory = &api.memory;
     let caller = origin.caller;
-    // A message that is read again must have the same bytes. The client has `sent` of them.
+    // The header is fixed here, because a message that is read again must have identical bytes. `sent` counts the bytes
+    // of that message that the client has already received.
     let header = api.member.header(0);
     let mut sent = 0;
     loop {
@@ -194,7 +195,7 @@ fn split(mut whole: RawRangeResponse, bytes: usize, compresses: bool) -> Result<
     }
 }
 
-/// Comes after the last message. Without it, the response counts as incomplete.
+/// Marks the end of the messages. A response without this marker is incomplete.
 const END: Bytes = Bytes::new();
 
 struct Messages {

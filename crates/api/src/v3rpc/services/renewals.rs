@@ -3,7 +3,8 @@
 //! ```text
 //! requests that are there ──> batch ──> Renewals ──> responses
 //! ```
-//! The stream goes on reading while earlier renewals wait. [`etched_member::leases`] has the rest.
+//! The stream keeps reading requests while earlier renewals are pending. The renewals themselves are implemented in
+//! [`etched_member::leases`].
 
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;
@@ -57,7 +58,7 @@ pub(crate) fn keep_alive(
     ending.stream(responses, encoding, deadline)
 }
 
-/// Serves a stream. Its end comes after the responses to all earlier renewals.
+/// Serves a keep-alive stream. The stream ends only after the responses to all earlier renewals.
 async fn run(
     api: &Api,
     origin: CallContext,
@@ -75,7 +76,7 @@ async fn run(
     let mut stop = pin!(async {
         stopped(Rc::clone(connection)).await;
         sleep(STOP_GRACE).await;
-        // A Lock on this very connection may prolong the stop.
+        // Keep renewing while Lock calls delay shutdown, even if they are on this same connection.
         api.locking.closed().await;
         // A slow client prolongs shutdown, and a client without another endpoint must not lose its lease during that
         // time.
@@ -88,7 +89,8 @@ async fn run(
         tokio::select! {
             biased;
             () = &mut stop, if end.is_none() => {
-                // Go's client repeats a redirected renewal. Others get their responses first, as from etcd.
+                // The Go client retries a redirected renewal. Other clients receive their pending responses first, as
+                // with etcd.
                 if client == Client::Go && !renewals.is_empty() {
                     return Err(Error::Redirect.into());
                 }
@@ -123,8 +125,8 @@ async fn run(
     end.unwrap_or(Ok(()))
 }
 
-/// Ends when a renewal has waited for half an election timeout at a member that lacks a quorum. The client gives its lease up
-/// unless another member renews it soon.
+/// Returns a redirect once a renewal has waited for half an election timeout on a member that lacks a quorum. The
+/// client abandons its lease unless another member renews it soon.
 async fn give_up(member: &MemberState, waits_since: Option<Instant>) -> Option<Error> {
     let deadline = waits_since? + member.config.election_timeout / 2;
     member.lifecycle.wait_for(Phase::lacks_quorum).await;
@@ -143,7 +145,8 @@ async fn read(
 ) -> Option<Result<(), Status>> {
     ids.clear();
     while ids.len() < most {
-        // The size of the batch is the limit here, and not tokio's budget: smaller batches would need more rounds.
+        // Bypass tokio's cooperative budget, so that only the batch size limits this loop. Smaller batches would need
+        // more rounds.
         let polled = {
             let mut next = pin!(unconstrained(intake::next(api, origin, reader)));
             let waits = ids.is_empty();
@@ -198,7 +201,7 @@ async fn catch_up(member: &MemberState, ids: &[i64]) {
     });
     let shortest = seconds.min().map_or(Duration::MAX, Duration::from_secs);
     let max_wait = (shortest / 10).min(member.config.election_timeout / 2);
-    // On timeout, the local auth store decides.
+    // On timeout, permissions are checked against the local auth store as it is.
     let _ = tokio::time::timeout(max_wait, member.wait_for_linearizable_read()).await;
 }
 
@@ -213,7 +216,8 @@ async fn remove_refused(
     }
     let mut refused = first_refused(member, credentials, ids)?;
     if member.is_leader() {
-        // The caller may have got the permission through a member that has applied more.
+        // The permission may have been granted through another member, in an entry that this member has not applied
+        // yet.
         refused = match member.wait_for_linearizable_read().await {
             Ok(()) => first_refused(member, credentials, ids)?,
             Err(error) => (refused.0, error),

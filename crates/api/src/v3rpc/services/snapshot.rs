@@ -25,13 +25,14 @@ use crate::state::{Api, SNAPSHOTS_MAX};
 use crate::v3rpc::call::Call;
 use etched_net::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_frame};
 
-/// Bytes of messages in one chunk, so that not every message wakes a thread.
+/// Messages are batched into chunks of this many bytes, to avoid a thread wake-up per message.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Chunks that may wait for the client.
 const CHANNEL_CAPACITY: usize = 2;
 /// Maximum memory for measuring a snapshot with the key index. A store with more records is read twice instead.
 const MEASURING_BYTES_MAX: usize = 64 << 20;
-/// A snapshot that begins alone uses at most the memory limit divided by this for measuring. So do all others together.
+/// A snapshot that starts while no other is running may use the memory limit divided by this for measuring. All other
+/// snapshots share a second budget of the same size.
 const MEASURING_MEMORY_DIVISOR: usize = 16;
 /// How long a client may go without reading. The database file cannot reuse pages during a snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,7 +43,7 @@ const STALL_BUDGET: Duration = Duration::from_secs(15 * 60);
 /// Reading this many bytes refills the budget by one second. That is a third of the rate of a 100 Mbit/s link.
 const REFILL_BYTES_PER_SECOND: u64 = 4 << 20;
 
-/// The messages of a chunk, and their number.
+/// A chunk of framed messages, and the number of messages in it.
 type Messages = Result<(Bytes, u64), Status>;
 
 /// An empty chunk marks the successful end.
@@ -219,7 +220,7 @@ mod tests {
 
     use super::*;
 
-    /// Chunks of 8 GiB.
+    /// The number of chunks in 8 GiB.
     const ALL: usize = (8 << 30) / CHUNK_BYTES;
 
     /// Returns how many chunks a client receives if it reads one after each `pause`, and how long that takes.
@@ -263,7 +264,7 @@ mod tests {
         let slow = local.run_until(taken(|_| Duration::from_millis(500)));
         let (count, lasted) = slow.await;
         assert!(count < ALL && lasted < STALL_BUDGET * 5 / 4, "{count} chunks in {lasted:?}");
-        // This client has read much before.
+        // A client that has already read a lot of data.
         let late =
             local.run_until(taken(
                 |count| if count < ALL / 2 { Duration::ZERO } else { IDLE_TIMEOUT / 2 },
@@ -278,13 +279,13 @@ mod tests {
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn a_client_behind_a_slow_link_gets_all_of_a_large_snapshot() {
         let local = LocalSet::new();
-        // 10 MB each second, in bursts with long pauses too.
+        // Clients that average 10 MB/s, either evenly or in bursts with long pauses.
         let even = local.run_until(taken(|_| Duration::from_millis(26)));
         assert_eq!(even.await.0, ALL);
         let burst =
             |count| if count % 1500 == 0 { Duration::from_secs(39) } else { Duration::ZERO };
         assert_eq!(local.run_until(taken(burst)).await.0, ALL);
-        // 250 kB each second, while the disk has space. A client that stops is still given up.
+        // While the disk has space, 250 kB/s is enough. A client that stops reading is still cut off.
         assert_eq!(local.run_until(taken_while(false, |_| Duration::from_secs(1))).await.0, ALL);
         assert!(local.run_until(taken_while(false, |_| 2 * IDLE_TIMEOUT)).await.0 < 5);
     }

@@ -48,7 +48,7 @@ impl Write {
             || self.must_catch_up(&api)
             || api.member.reader.is_cold()
         {
-            // Boxed, because the future of a small write should be small.
+            // Boxed to keep the future of a small write small.
             return Box::pin(self.run_with_values(api, credentials)).await;
         }
         let outcome = self.propose(&api, credentials).await?;
@@ -71,7 +71,8 @@ impl Write {
         api.writes.propose(self.origin, credentials, self.kind, &self.body, self.estimate.work)
     }
 
-    /// Whether the response could exceed the memory limit, and this member may lack the keys or permissions that decide it.
+    /// Whether this member must catch up before measuring the response. That is the case if the response could exceed
+    /// the memory limit, and the member may not have applied the latest keys or permissions.
     fn must_catch_up(&self, api: &Api) -> bool {
         let most =
             api.member.config.message_limit().saturating_mul(self.estimate.values_max.into());
@@ -82,7 +83,7 @@ impl Write {
         exceeded_limit(api, most).is_some() && may_lag()
     }
 
-    /// Waits for previous values and for the memory of the response first.
+    /// Runs the write after prefetching its previous values and reserving memory for its response.
     async fn run_with_values(
         mut self,
         api: Arc<Api>,
@@ -187,7 +188,8 @@ impl Write {
     }
 }
 
-/// Releases memory borrowed from the read pool when it is due, because reads must not wait for a write's quorum.
+/// Releases the memory borrowed from the read pool once its permit must be released, because reads must not wait for a
+/// write's quorum.
 async fn release_when_due(borrowed: &mut Option<MemoryPermit>) -> Infallible {
     while borrowed.as_ref().is_some_and(|permit| !permit.must_release()) {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use etched_net::grpc::{Method, MethodKind};
 
-/// The error in the log for a call whose client has gone.
+/// The error that is logged for a call whose client has disconnected.
 const CANCELLED: &str = "the client has cancelled the call";
 
 pub(super) struct AuditedCall {
@@ -46,7 +46,7 @@ impl AuditedCall {
         self.request = Some(request.clone());
     }
 
-    /// Logs the call, once. Without a result, the client has cancelled it.
+    /// Logs the call, at most once. A missing result means that the client cancelled the call.
     pub(super) fn end(
         &mut self,
         member: &MemberState,

@@ -28,15 +28,15 @@ use etched_net::grpc::{self, Body, ChunkSource, Encoding, Framed, Method};
 
 use audited::AuditedCall;
 
-/// Counts the end of a call once. If the call is dropped before its end, the client has cancelled it.
+/// Records the end of a call exactly once. A guard that is dropped early counts the call as cancelled by the client.
 pub(crate) struct CallGuard {
     api: Arc<Api>,
     method: Method,
     code: Code,
     client: ClientCounters,
-    /// None with the default settings. Boxed, because the future of a call should be small.
+    /// `None` with the default settings. Boxed to keep the call's future small.
     details: Option<Box<Details>>,
-    /// Whether a stream of the call ends when there has been no leader for too long.
+    /// Whether the call's stream must end once the member has been without a leader for too long.
     pub(crate) requires_leader: bool,
 }
 
@@ -70,14 +70,14 @@ impl CallGuard {
         self.details.as_ref()?.audited.as_ref()
     }
 
-    /// Without a result, the client has cancelled the call. Only the first end is logged.
+    /// Writes the call's outcome to the audit log, at most once. `None` means that the client cancelled the call.
     fn audit(&self, result: Option<Result<&Bytes, &Status>>) {
         if let (Some(call), Some(audit)) = (self.audited(), self.api.member.audit.as_ref()) {
             call.borrow_mut().end(&self.api.member, audit, result);
         }
     }
 
-    /// Called with the only request of the call.
+    /// Records the request of a call that has a single request message.
     pub(crate) fn on_request(&self, request: &Bytes) {
         self.api.record_received(self.method, request.len());
         self.client.add_received(request.len());
@@ -112,7 +112,7 @@ impl CallGuard {
         self.code = code;
     }
 
-    /// Makes the streaming response of the call. The end of the stream is the end of the call.
+    /// Builds the call's streaming response. The call ends when the stream does.
     pub(crate) fn stream(
         self,
         source: impl ChunkSource + 'static,
@@ -120,7 +120,7 @@ impl CallGuard {
         deadline: Option<Deadline>,
     ) -> Response<Body> {
         if self.method == Method::Snapshot {
-            // The client gets the data from now on, even if it does not wait for the end.
+            // Audit the call now, because the client receives data even if it does not wait for the stream to end.
             self.audit(Some(Ok(&Bytes::new())));
         }
         let mut response = grpc::stream(source, encoding, deadline);

@@ -50,7 +50,7 @@ pub(super) struct AbandonedKey {
     pub(super) last_put: LastPut,
 }
 
-/// A deletion that is proposed.
+/// A proposed deletion of an abandoned key.
 pub(super) struct Cleanup {
     key: AbandonedKey,
     outcome: oneshot::Receiver<Outcome>,
@@ -70,11 +70,11 @@ pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
     let api = Arc::clone(api);
     local.spawn_local(async move {
         let timeout = api.member.config.request_timeout();
-        // A call that is repeated here waits for this check, and should not time out.
+        // A call that is retried on this member waits for this check, so the check must end before that call times out.
         let peers = peer_releases(&api.member, timeout / 2).await;
         for PendingDeletion { key, last_put, abandoned_at, has_campaign } in deletions {
             let late_at = match peers {
-                // Each repeated call has put the key, however long the restart took.
+                // Every retried call has put the key again, however long the restart took.
                 PeerReleases::AllRecent => Instant::now() + timeout,
                 // A Campaign waiting at an etcd member would win without its key, alongside the next candidate. An
                 // unreachable peer may be such a member.
@@ -82,7 +82,7 @@ pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
                     api.held_keys.finish_deletion(&key);
                     continue;
                 }
-                // As for a cancelled call.
+                // Use the same deadline as for a cancelled call.
                 PeerReleases::SomeUnreachable => abandoned_at + timeout,
                 // A Lock may have won at that peer with this key. A Lock that is still waiting fails once the key is
                 // deleted.
@@ -136,7 +136,7 @@ impl Cleanup {
 }
 
 impl AbandonedKey {
-    /// Proposes in the name of the server, because the caller may have lost the permission.
+    /// Proposes the deletion as the server itself, because the caller may have lost its permission.
     fn propose_deletion(&self, member: &MemberState, is_late: bool) -> oneshot::Receiver<Outcome> {
         let LastPut { created, precedes_win, .. } = self.last_put;
         let mut txn = delete_txn(&self.key, created);
@@ -161,7 +161,7 @@ impl AbandonedKey {
         }
     }
 
-    /// True if no key of the name was created before this one.
+    /// Builds a comparison that holds if no key under the same name was created before this one.
     fn compare_oldest(&self) -> pb::Compare {
         pb::Compare {
             result: CompareResult::Greater as i32,

@@ -1,4 +1,4 @@
-//! A client of this member for the lock and election services. It has the permissions of their caller.
+//! An in-process client through which the lock and election services use this member, with their caller's permissions.
 
 use std::sync::Arc;
 
@@ -29,10 +29,10 @@ use crate::v3rpc::responses::reply::{Reply, mismatch, read_error};
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op;
 
-/// TTL in seconds of a lease that the server makes for a call without one. Nothing renews it.
+/// The TTL, in seconds, of the lease that the server grants if a call specifies none. This lease is never renewed.
 pub(super) const SESSION_TTL: i64 = 60;
 
-/// A client with the credentials of the caller. So these services may do only what their callers may do.
+/// A client that carries the caller's credentials, so that the services can do only what the caller is allowed to do.
 #[derive(Clone)]
 pub(crate) struct Client {
     pub(super) member: Arc<MemberState>,
@@ -52,7 +52,7 @@ impl Client {
         Self { member, held_keys, locking: api.locking.clone(), credentials, writes, origin }
     }
 
-    /// Proposes a request in turn. Returns its response and its revision.
+    /// Proposes a request through the admission queue. Returns its response and revision.
     pub(super) async fn propose(
         &self,
         kind: RequestKind,
@@ -89,7 +89,8 @@ pub(super) fn prefix_range(prefix: &Bytes) -> pb::RangeRequest {
     pb::RangeRequest { key: prefix.clone(), range_end: prefix_end(prefix), ..Default::default() }
 }
 
-/// True while the key exists with this create revision. 0: true while it does not exist.
+/// Builds a comparison that holds if the key has this create revision. With revision 0, it holds if the key does not
+/// exist.
 pub(super) fn compare_create_revision(key: &Bytes, revision: i64) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Equal as i32,
@@ -104,7 +105,7 @@ pub(super) fn op(request: request_op::Request) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// Puts the key, if it has this create revision.
+/// Builds a transaction that puts the key if it has this create revision.
 pub(super) fn put_txn(created: i64, put: pb::PutRequest) -> pb::TxnRequest {
     pb::TxnRequest {
         compare: vec![compare_create_revision(&put.key, created)],
@@ -113,7 +114,7 @@ pub(super) fn put_txn(created: i64, put: pb::PutRequest) -> pb::TxnRequest {
     }
 }
 
-/// Deletes the key, if it still has this create revision.
+/// Builds a transaction that deletes the key if it still has this create revision.
 pub(super) fn delete_txn(key: &Bytes, created: i64) -> pb::TxnRequest {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
     pb::TxnRequest {
@@ -123,7 +124,7 @@ pub(super) fn delete_txn(key: &Bytes, created: i64) -> pb::TxnRequest {
     }
 }
 
-/// Proposes a transaction as for a client. Returns its response and its revision.
+/// Proposes a transaction as if the caller had sent it. Returns its response and revision.
 pub(super) async fn transact(
     client: &Client,
     txn: &pb::TxnRequest,
@@ -170,12 +171,13 @@ pub(super) fn first_kv(reply: &RawResponseOp) -> Result<Option<KeyValue>, Status
     first.transpose().map_err(|_| mismatch())
 }
 
-/// The result of a call as these services return it.
+/// Converts a result into a response of the lock or election service.
 pub(super) fn respond<T>(result: Result<T, Status>) -> Reply<T> {
     result.map(Into::into).map_err(|status| to_service_status(&status))
 }
 
-/// An error as these services return it. If the server stops, etcd only closes the connection.
+/// Converts an error into the status that these services return, which is usually Unknown. The shutdown error keeps its
+/// code, because in that case etcd just closes the connection.
 pub(super) fn to_service_status(status: &Status) -> Status {
     let is = |error: Error| {
         let (code, text) = error.status();

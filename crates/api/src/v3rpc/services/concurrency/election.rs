@@ -47,7 +47,7 @@ impl Election for Client {
 
     type ObserveStream = BoxStream<LeaderResponse>;
 
-    /// Streams the leader and each change of it, until the client leaves.
+    /// Streams the current leader and every later change, until the client disconnects.
     async fn observe(&self, request: Request<LeaderRequest>) -> Reply<Self::ObserveStream> {
         let name = request.into_inner().name;
         let observer = Observer { client: self.clone(), name, last: None, watch: None };
@@ -94,7 +94,7 @@ async fn leader(client: &Client, request: LeaderRequest) -> Result<LeaderRespons
     Ok(LeaderResponse { header: Some(client.member.header(revision)), kv })
 }
 
-/// The oldest key of the name, and the revision of the read.
+/// Returns the oldest key under `name`, and the revision of the read.
 async fn current_leader(client: &Client, name: &[u8]) -> Result<(Option<KeyValue>, i64), Status> {
     let (found, revision) = read_linearizable(client, vec![oldest_key_range(name)]).await?;
     Ok((found.into_iter().next().flatten(), revision))
@@ -109,7 +109,7 @@ fn oldest_key_range(name: &[u8]) -> pb::RangeRequest {
     }
 }
 
-/// The key of a leader, and the header for it.
+/// A response header and the leader's key-value pair.
 type Value = (pb::ResponseHeader, KeyValue);
 
 struct Observer {
@@ -122,7 +122,7 @@ struct Observer {
 }
 
 impl Observer {
-    /// Waits for a value of a leader that was not just sent.
+    /// Waits for the leader's next value, skipping a repeat of the value last sent.
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
             let found = match self.watch.take() {

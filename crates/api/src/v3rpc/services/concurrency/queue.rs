@@ -27,13 +27,14 @@ use crate::state::held_keys::LastPut;
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op;
 
-/// A call that uses a key, from before it puts the key. When the last call is dropped and none keeps the key, the key
-/// is deleted.
+/// Registers a call as a user of a key, starting before the key is put. When the last guard is dropped, the key is
+/// deleted unless a call has kept it.
 struct KeyGuard {
     client: Client,
     prefix: Bytes,
     key: Bytes,
-    /// The revision at which this call has last put the key. A single member adopts the one that it finds.
+    /// The revision at which this call last put the key. In a single-member cluster, a call that finds an existing key
+    /// adopts that key's revision.
     modified: i64,
     /// Hands the cleanup to the task that retries the deletion.
     cleanup_sender: Option<oneshot::Sender<Cleanup>>,
@@ -51,11 +52,12 @@ pub(super) struct QueuedKey {
 }
 
 impl QueuedKey {
-    /// Puts the key of `lease` under `name`, or finds it there. If an earlier key of this name and lease is being
-    /// deleted, waits for that, at most for the request timeout. Without a `value`, a key that exists keeps its own.
+    /// Puts the key for `lease` under `name`, unless it already exists. If an earlier key with this name and lease is
+    /// being deleted, first waits for the deletion, up to the request timeout. If `value` is `None`, an existing key
+    /// keeps its value.
     ///
     /// # Errors
-    /// Those of a transaction.
+    /// Returns the errors of the transaction.
     pub(super) async fn enqueue(
         client: &Client,
         name: &[u8],
@@ -92,11 +94,11 @@ impl QueuedKey {
         receiver.await.unwrap_or_else(|_| Err(Error::Stopped.into()))
     }
 
-    /// Waits until there is no older key under the name. Returns the revision of the read that has shown this; None if
-    /// there was no older key from the beginning.
+    /// Waits until there is no older key under the name. Returns the revision of the read that confirmed this, or
+    /// `None` if the call did not have to wait.
     ///
     /// # Errors
-    /// The text `lost`, if the key was deleted, for example with its lease.
+    /// Fails with the message `lost` if the key was deleted, for example because its lease expired.
     pub(super) async fn wait(&mut self, lost: &str) -> Result<Option<i64>, Status> {
         let mut waited = None;
         loop {
@@ -190,7 +192,7 @@ impl KeyGuard {
         Err(Status::cancelled("context canceled"))
     }
 
-    /// Returns the key if it has existed before, and the revision of the transaction.
+    /// Creates the key unless it exists. Returns the existing key, if any, and the revision of the transaction.
     async fn create_or_find(
         &mut self,
         put: pb::PutRequest,
@@ -217,7 +219,8 @@ impl KeyGuard {
         self.client.held_keys.record_put(&self.key, put);
     }
 
-    /// Invalidates the deletions that other members may propose. Returns false if one of them was applied first.
+    /// Puts the key again, to invalidate any deletion that another member may propose. Returns false if such a deletion
+    /// was applied first.
     async fn take_over(&mut self, created: i64) -> Result<bool, Status> {
         if self.client.member.cluster().members.len() == 1 {
             return Ok(true);

@@ -20,7 +20,7 @@ use crate::v3rpc::responses::reply::mismatch;
 
 use pb::watch_create_request::FilterType;
 
-/// Bytes of events that may wait here. Further events stay in the store.
+/// Maximum bytes of queued events. Further events are read from the store later.
 const OUTBOX_BYTES: usize = 64 << 10;
 
 /// The kind of events that a watch returns.
@@ -31,7 +31,7 @@ pub(super) enum EventKind {
     Any,
 }
 
-/// Watches of some ranges. Dropping it ends them.
+/// A watch on a set of key ranges. Dropping it cancels the watch.
 pub(super) struct KeyWatch {
     member: Arc<MemberState>,
     stream: Stream,

@@ -10,9 +10,9 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 
 /// The number of the field `WatchResponse.events`.
 const EVENTS: u32 = 11;
-/// The usual bytes of a reply with one event, without that event.
+/// The typical size of a single-event reply, excluding the event itself.
 const EVENT_OVERHEAD: usize = 48;
-/// A smaller chunk grows as needed, because its copies cost little.
+/// A chunk smaller than this is not preallocated, because growing it is cheap.
 const RESERVED_BYTES_MIN: usize = 4 << 10;
 
 /// Replies that are not encoded yet.
@@ -21,7 +21,7 @@ pub(super) struct Chunks {
     pub(super) replies: Vec<RawWatchResponse>,
     /// The remaining events of the partly encoded reply.
     events: IntoIter<Bytes>,
-    /// An event whose length was in the last chunk.
+    /// A large event that is sent as the next chunk. The previous chunk ended with its length prefix.
     large: Option<Bytes>,
 }
 

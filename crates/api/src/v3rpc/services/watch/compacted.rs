@@ -11,7 +11,8 @@ use tokio::task::JoinHandle;
 
 const PERIOD_MILLIS: u32 = 100;
 
-/// The timer of one stream. It runs on after the client has ended its requests, but does not keep the stream open.
+/// The delay timer of one stream. It keeps running after the client has closed its request stream, but does not keep
+/// the stream open.
 pub(super) struct CompactedTimer(Option<JoinHandle<()>>);
 
 impl CompactedTimer {

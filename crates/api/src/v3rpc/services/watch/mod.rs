@@ -3,11 +3,11 @@
 //! ```text
 //! requests ──> task: create, cancel, progress ──> Stream (hub) ──poll_responses──> body of the response
 //! ```
-//! All responses of the stream go through one queue. While that queue is full, the task that takes requests waits. So a
-//! client that only sends requests cannot fill the memory.
+//! All responses of a stream go through one queue. While that queue is full, the task that reads requests waits, so a
+//! client that sends requests without reading cannot exhaust memory.
 //!
-//! Python's etcd3 notices a cancellation only if it has a compact revision. So it gets one also if the hub cancels its
-//! watcher for lack of permission.
+//! Python's etcd3 client notices a cancellation only if the response has a compact revision. For that client, a compact
+//! revision is therefore also set when the hub cancels a watcher for lack of permission.
 
 mod chunks;
 mod compacted;
@@ -56,9 +56,10 @@ use pb::watch_request::RequestUnion;
 
 /// Once more bytes than this are queued for a slow client, its watchers catch up from the store later.
 const OUTBOX_BYTES: usize = 1 << 20;
-/// Under a memory limit, a new stream gets its part of the budget instead, but at least this.
+/// Under a memory limit, a new stream's outbox is limited to its share of the budget, but to no less than this.
 const OUTBOX_BYTES_MIN: usize = 8 << 10;
-/// Bytes of one chunk for the connection. With many streams, each gets its part of the budget, down to the minimum.
+/// The size of a chunk handed to the connection. With many streams, chunks shrink to each stream's share of the budget,
+/// down to the minimum.
 const CHUNK_BYTES: usize = 64 << 10;
 const CHUNK_BYTES_MIN: usize = 4 << 10;
 
@@ -110,7 +111,7 @@ pub(crate) fn watch(
     response
 }
 
-/// Handles the client's requests. If the client ends its side, the stream goes on.
+/// Handles the client's requests. The response stream stays open after the client closes its side.
 async fn handle_requests(
     api: Arc<Api>,
     origin: CallContext,
@@ -131,15 +132,15 @@ async fn handle_requests(
                 // A watch from the current revision must not wait, because it would miss the events that occur during
                 // the wait.
                 if create.start_revision > 0 && !has_caught_up {
-                    // Boxed, because an idle stream should be small. A member that lags delays the events, but fails no
-                    // watch.
+                    // Boxed to keep idle streams small. Timeouts are retried, so a lagging member delays events but
+                    // never fails the watch.
                     while Box::pin(api.member.catch_up_if_quorum()).await == Err(Error::Timeout) {}
                     has_caught_up = true;
                 }
                 let seen = api.member.reader.current_revision();
                 match api.member.create_watch(&stream, &credentials, seen, &create) {
                     Ok(Ok(id)) => spans::watch(id, &create),
-                    // The response is in the stream.
+                    // The error response is already queued on the stream.
                     Ok(Err(_)) => {}
                     Err(refused) => {
                         watching.log_refusal(&api.member, &credentials, create, refused);

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use crate::state::Api;
 use crate::state::progress_budget::ProgressBudget;
 
-/// The apiserver's period, and a margin for a late timer.
+/// kube-apiserver's request interval, plus a margin for a late timer.
 const WINDOW: Duration = Duration::from_millis(120);
 /// Revisions that follow each other more closely than this share a notification.
 const INTERVAL_MIN: Duration = Duration::from_millis(2);
@@ -105,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    /// The history of watchers that are always synced, and want no previous values.
+    /// A history stub for watchers that are always synced and need no previous values.
     struct NoHistory;
 
     impl EventStore for NoHistory {
