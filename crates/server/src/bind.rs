@@ -1,4 +1,4 @@
-//! Binds the addresses of a member: TCP, or unix sockets.
+//! Binds a member's listen addresses, which are TCP or Unix domain sockets.
 
 use std::io;
 
@@ -15,7 +15,7 @@ pub enum ListenSocket {
 }
 
 impl ListenSocket {
-    /// Returns another handle of the same socket. It listens until all handles are closed.
+    /// Duplicates the socket handle. The socket keeps listening until all handles are closed.
     pub(crate) fn try_clone(&self) -> io::Result<Self> {
         Ok(match self {
             Self::Tcp(listener) => Self::Tcp(listener.try_clone()?),
@@ -50,7 +50,7 @@ pub fn bind(place: &ListenAddress, reuse_port: bool) -> io::Result<ListenSocket>
     }
 }
 
-/// Whether an address means all addresses of the machine.
+/// Whether `place` is a wildcard address, which covers all of the machine's interfaces.
 pub(crate) fn is_wildcard(place: &ListenAddress) -> bool {
     match place {
         ListenAddress::Tcp(name) => tcp::is_wildcard(name),

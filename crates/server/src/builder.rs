@@ -157,7 +157,7 @@ fn check(config: &Config) -> Result<(), &'static str> {
 
 /// Fails if a running etched or etcd server has locked the database file.
 fn refuse_used_directory(config: &Config) -> Result<(), Error> {
-    // The start itself reports a file that cannot be opened.
+    // If the file cannot be opened, startup reports that later.
     let Ok(file) = File::open(config.paths().store) else { return Ok(()) };
     if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
         let reason =

@@ -8,7 +8,7 @@ use etched_member::state::config::{Config, Listen, ListenAddress};
 
 use crate::listen::Ports;
 
-/// Hosts that had port 0, and the port that each of them got.
+/// Each host that was configured with port 0, and the port chosen for it.
 type ChosenPorts = Vec<(String, u16)>;
 
 /// Replaces port 0 in the listen addresses and advertised URLs with ephemeral ports. `ports` keeps the bound sockets.
@@ -26,8 +26,8 @@ pub(crate) fn assign_ports(mut config: Config, ports: &Ports) -> Config {
     config
 }
 
-/// Replaces port 0 in one group of listen addresses. An address that cannot be bound keeps port 0, and the start
-/// reports the error.
+/// Replaces port 0 in one group of listen addresses. An address that cannot be bound keeps port 0, and startup reports
+/// the error later.
 pub(crate) fn assign_listen_ports(
     listens: &mut [Listen],
     mut port_for: impl FnMut(&str) -> Option<u16>,

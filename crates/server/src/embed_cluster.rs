@@ -71,7 +71,7 @@ fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
 fn hold_peer_ports(config: &mut Config) -> Vec<TcpSocket> {
     let mut held = Vec::new();
     let chosen = chosen_ports::assign_listen_ports(&mut config.peer, |host| {
-        // If this fails, the start of the member fails too, and says why.
+        // If this fails, starting the member fails too, and reports the reason.
         let (socket, port) = tcp::reserve_port(host).ok()?;
         held.push(socket);
         Some(port)

@@ -1,4 +1,5 @@
-//! Chooses the cluster of a member without data: by its flags, by discovery, or by asking the running members.
+//! Determines the initial cluster of a member without data: from its flags, by discovery, or by asking the running
+//! members.
 
 use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_datadir::error::StartError;
@@ -85,7 +86,8 @@ pub(crate) async fn choose_cluster(
     }
 }
 
-/// Checks that this member has an entry of its own in the discovered cluster. Returns `config` with its members.
+/// Checks that this member has its own entry in the discovered cluster. Returns a copy of `config` that lists the
+/// discovered members.
 fn check_discovered(
     config: &Config,
     own: &InitialCluster,
@@ -100,8 +102,8 @@ fn check_discovered(
     }
     let discovered = Config { initial_cluster: members, ..config.clone() };
     let new_cluster = InitialCluster::for_new_cluster(&discovered)?;
-    // Members with the same name count as one member with all their URLs. Then each of them would elect itself and
-    // serve its own cluster.
+    // Entries with the same name are merged into one member with all their URLs. Each of those servers would then elect
+    // itself and serve its own cluster.
     if new_cluster.member_id != own.member_id {
         let name = &config.name;
         let text = format!("discovery cluster {found} has several members with the name {name:?}");

@@ -52,7 +52,7 @@ mod stall_tests;
 mod stop_tests;
 mod system;
 mod tls_settings;
-// The recorded counts are those of a debug build, because an optimizer would change them.
+// The recorded counts are for a debug build, and optimisation would change them.
 #[cfg(all(test, debug_assertions))]
 mod work_tests;
 
@@ -66,7 +66,8 @@ pub use etched_member::state::config::{
 pub use etched_member::state::gate::Gate;
 pub use etched_tls::{TlsInfo, Version as TlsVersion};
 
-// These serve the two commands. They stay public, but a program that starts a member needs none of them.
+// These items exist for the `etched` and `etchedutl` binaries. They stay public, but a program that embeds a member
+// needs none of them.
 #[doc(hidden)]
 pub use {
     etched_client::srv::dns::{DnsDiscovery, find_members},

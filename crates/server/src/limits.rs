@@ -1,4 +1,5 @@
-//! Before the start: warns of unusual limits, and defragments (`--bootstrap-defrag-threshold-megabytes`).
+//! Startup steps that warn about unusual limits, and defragment the database
+//! (`--bootstrap-defrag-threshold-megabytes`).
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -14,7 +15,7 @@ const QUOTA_BYTES_RECOMMENDED: u64 = 8 << 30;
 /// The name of the quota in etcd's log.
 const QUOTA_NAME: &str = "v3-applier";
 
-/// Logs the limits with etcd's texts.
+/// Logs the configured limits with etcd's messages.
 pub(crate) fn warn_of_limits(config: &Config) {
     if config.max_request_bytes > REQUEST_BYTES_RECOMMENDED {
         tracing::warn!(
@@ -65,7 +66,7 @@ pub(crate) fn warn_of_permissions(config: &Config) {
     }
 }
 
-/// `rwxr-x---`
+/// Formats permission bits as, for example, `rwxr-x---`.
 fn format_mode(mode: u32) -> String {
     let letter = |(at, letter)| if mode >> (8 - at) & 1 == 1 { letter } else { '-' };
     "rwxrwxrwx".chars().enumerate().map(letter).collect()
@@ -74,7 +75,7 @@ fn format_mode(mode: u32) -> String {
 /// Defragments the store's file if it has enough free pages. If that fails, the member starts with the file as it is.
 ///
 /// # Errors
-/// [`StartError::Storage`]: the file cannot be read, or must not be written any more.
+/// Returns [`StartError::Storage`] if the file cannot be read, or is no longer safe to write.
 pub(crate) fn defragment(config: &Config, storage: &Storage) -> Result<(), StartError> {
     let threshold = config.defragment_at_start_bytes;
     if threshold == 0 {
@@ -161,7 +162,7 @@ mod tests {
         let storage = open();
         let removed: Vec<_> = (1..=200).map(|main| Revision { main, sub: 0 }).collect();
         commit(&storage, 5, 0..0, &removed);
-        // Pages are free after the second checkpoint.
+        // The pages become free only after the second checkpoint.
         for index in 6..9 {
             commit(&storage, index, 0..0, &[]);
         }

@@ -1,7 +1,7 @@
-//! Binds addresses, accepts connections, and does their TLS handshakes.
+//! Binds the listen addresses, accepts connections, and performs TLS handshakes.
 //!
-//! A connection always stays on one network thread. If an address is listed with and without TLS, the first byte decides,
-//! as in etcd. [`etched_api::connection`] serves the protocols above that.
+//! A connection always stays on one network thread. If an address is listed both with and without TLS, the connection's
+//! first byte selects between them, as in etcd. [`etched_api::connection`] serves the protocols on top of the stream.
 
 use std::future::poll_fn;
 use std::io;
@@ -45,7 +45,8 @@ pub(crate) struct Listener {
     permits: Arc<Semaphore>,
 }
 
-/// Limits open connections so that the WAL can always get a file descriptor. The server stops if it cannot.
+/// Limits open connections so that the WAL can always get a file descriptor. If the WAL cannot get one, the server
+/// stops.
 pub(crate) struct ConnectionLimits {
     clients: Arc<Semaphore>,
     metrics: Arc<Semaphore>,
@@ -101,14 +102,14 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    /// The certificates. Each restart gets the same ones.
+    /// Returns the TLS settings, which are loaded once and reused across restarts.
     pub(crate) fn tls(&self, config: &Config) -> Result<TlsSettings, StartError> {
         let mut kept = self.tls.lock();
         let tls = kept.take().map_or_else(|| TlsSettings::new(config), Ok)?;
         Ok(kept.insert(tls).clone())
     }
 
-    /// The socket of an address. Each restart gets the same one.
+    /// Returns the socket for an address, which is bound once and reused across restarts.
     fn listen(
         &self,
         service: Service,
@@ -143,8 +144,8 @@ impl Ports {
         Some(port)
     }
 
-    /// Also reserves a peer port. It refuses connections until the member starts, so that members which start earlier
-    /// do not wait for a response.
+    /// Creates the ports for a test, and reserves a peer port. That port refuses connections until the member starts,
+    /// so that members which start earlier do not wait for a response.
     #[cfg(test)]
     pub(crate) fn for_peers() -> (Self, u16) {
         static RESERVED: Mutex<Vec<tokio::net::TcpSocket>> = Mutex::new(Vec::new());
@@ -153,19 +154,19 @@ impl Ports {
         (Self::default(), port)
     }
 
-    /// Closes all sockets. The addresses are free when the current member stops listening too. The files of unix
-    /// sockets are removed, as in Go.
+    /// Closes the retained sockets. The addresses become free once the running member also stops listening. Unix socket
+    /// files are removed, as in Go.
     pub(crate) fn release(&self) {
         for (_, place, _) in self.sockets.lock().drain(..) {
             if let ListenAddress::Unix(path) = place {
-                // The file may be gone. Otherwise the next start removes it.
+                // Errors are ignored: either the file is already gone, or the next start removes it.
                 let _ = std::fs::remove_file(path);
             }
         }
     }
 }
 
-/// Binds every address of the configuration. To be called inside a runtime.
+/// Binds every configured address. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// [`StartError::Io`] names the address; [`StartError::Tls`], [`StartError::NoCertificate`].
@@ -182,7 +183,7 @@ pub(crate) fn bind_all(
         (&config.metrics, Service::Http(PortKind::Metrics)),
         (&config.peer, Service::Http(PortKind::Peer)),
     ];
-    // A single address and all addresses can have the same port if the single one is bound first.
+    // A specific address and the wildcard address can share a port, provided that the specific one is bound first.
     for (addresses, service) in groups {
         for address in addresses.iter().filter(|address| !bind::is_wildcard(&address.place)) {
             ports.listen(service, &address.place, config.reuse_port)?;
@@ -268,7 +269,8 @@ async fn accept_tcp(
     while *has_backlog
         && let Poll::Ready(accepted) = poll_fn(|cx| Poll::Ready(listener.poll_accept(cx))).await
     {
-        // tokio assumes the readiness of an accepted socket. A new registration gets the real one, without waiting.
+        // tokio assumes that a newly accepted socket is ready. Registering it again yields its real readiness, without
+        // waiting.
         let stream = TcpStream::from_std(accepted?.0.into_std()?)?;
         if !stream.ready(Interest::READABLE | Interest::WRITABLE).await?.is_read_closed() {
             return Ok(stream);
@@ -305,7 +307,7 @@ pub(crate) async fn serve(
                     crate::memory_limit::limit_socket(&stream, api.member.raft.budgets.limit);
                 }
                 let remote = stream.peer_addr().ok().map(tcp::canonical);
-                // Only spans use this address.
+                // The local address is needed only for tracing spans.
                 let local = api.member.tracer.as_ref().and_then(|_| stream.local_addr().ok());
                 let local = local.map(tcp::canonical);
                 let connection = Connection::new(&api, endpoint.service, local, remote, stop);
@@ -326,7 +328,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Does the TLS handshake, if the connection has one.
+/// Performs the TLS handshake, if the connection uses TLS.
 async fn accept_tls<S>(
     api: Arc<Api>,
     endpoint: Arc<ListenEndpoint>,
@@ -339,7 +341,7 @@ where
     let Some(tls) = &endpoint.tls else {
         return serve_connection(api, connection, stream, S::as_fd).await;
     };
-    // Boxed, so that connections without TLS do not need space for it.
+    // Boxed, so that plaintext connections do not reserve space for the handshake's future.
     let handshake = Box::pin(async {
         if endpoint.plain {
             match tls.begins_secure(&stream).await? {

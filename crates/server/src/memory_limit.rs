@@ -1,4 +1,4 @@
-//! Fits a member into its limits, logs what it chose, and warns if the keys need too much memory.
+//! Sizes a member's budgets to its resource limits, logs them, and warns if the key index needs too much memory.
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -10,9 +10,9 @@ use etched_member::state::member::MemberState;
 use etched_system::{Budgets, Limit};
 use tokio::sync::watch;
 
-/// Bytes of the index for a key, in addition to the key itself.
+/// The key index's overhead per key, in addition to the key itself.
 const KEY_BYTES: usize = 56;
-/// Bytes of the index for each older version of a key.
+/// The size of each older version of a key in the key index.
 const VERSION_BYTES: usize = 32;
 /// Interval between checks of the key count.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ fn effective_limit(own: Option<usize>) -> Option<Limit> {
     own.into_iter().chain(etched_system::init_limits().memory).min_by_key(|limit| limit.value)
 }
 
-/// Chooses the budgets of a member, and lowers the settings of `config` that do not fit.
+/// Chooses a member's memory budgets, and lowers any setting in `config` that exceeds them.
 pub(crate) fn apply_budgets(mut config: Config, own: Option<usize>) -> (Config, Budgets) {
     let budgets = etched_system::init_limits().budgets(own);
     for (name, value) in &etched_system::init_limits().ignored {
@@ -49,7 +49,7 @@ pub(crate) fn report(
         "network-threads" = network_threads,
         "requests-bytes" = budgets.requests,
         "answers-bytes" = budgets.responses,
-        // These are parts of the request budget. Windows and complete read responses share one part.
+        // These are parts of the response budget. Windows and complete read responses share one part.
         "windows-bytes" = budgets.read_responses(),
         "whole-answers-bytes" = budgets.read_responses() + budgets.write_responses(),
         "unsent-bytes" = budgets.unsent(),
@@ -65,7 +65,7 @@ pub(crate) fn report(
 /// megabytes there. Bytes in flight are not limited, because a small send buffer would slow down distant clients.
 #[cfg(target_os = "linux")]
 pub(crate) fn limit_socket(stream: &tokio::net::TcpStream, limit: Option<usize>) {
-    /// This many full sockets would take the whole limit.
+    /// The number of sockets that would use up the memory limit if all their buffers were full.
     const SOCKETS: usize = 4096;
     if let Some(limit) = limit {
         let bytes = (limit / SOCKETS).clamp(32 << 10, 4 << 20) as u32;
@@ -74,12 +74,15 @@ pub(crate) fn limit_socket(stream: &tokio::net::TcpStream, limit: Option<usize>)
     }
 }
 
-/// HTTP/1 has no flow control of its own, so a request that waits for memory fills the socket's receive buffer. The kernel
-/// would let that grow to megabytes. With HTTP/2, the windows of the streams limit what waits there.
+/// Limits a socket's receive buffer. HTTP/1 has no flow control of its own, so a request that waits for memory fills
+/// this buffer, which the kernel would grow to megabytes. With HTTP/2, the stream windows already limit the buffered
+/// data.
 pub(crate) fn limit_receive_buffer(socket: BorrowedFd<'_>, limit: usize) {
-    /// This many full sockets would take the whole limit. Linux doubles the size.
+    /// The number of sockets that would use up the memory limit if all their buffers were full. Linux doubles the
+    /// requested buffer size.
     const SOCKETS: usize = 1024;
-    /// A fixed size slows down distant clients, and a larger one would hold a whole request anyway.
+    /// Larger buffers are left to the kernel: a fixed size slows down distant clients, and such a buffer would hold a
+    /// whole request anyway.
     const BYTES_MAX: usize = 1 << 20;
     let bytes = (limit / SOCKETS / 2).max(64 << 10);
     if bytes < BYTES_MAX {

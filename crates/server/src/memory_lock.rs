@@ -53,7 +53,7 @@ enum Locked {
     Everything,
     /// Only the present memory.
     Present {
-        /// The limit of the process.
+        /// The process's limit on locked memory.
         limit_bytes: u64,
     },
 }
@@ -90,7 +90,8 @@ mod tests {
 
     use super::*;
 
-    /// Locks the memory on a system that refuses calls as `refused` says. Returns the flags of all calls.
+    /// Runs `lock` on a fake system that rejects the calls selected by `refused`. Returns the result and the flag of
+    /// each call.
     fn tried(
         limit: Option<u64>,
         refused: fn(MlockAllFlags) -> bool,

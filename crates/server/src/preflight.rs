@@ -47,7 +47,7 @@ pub fn refused_certificates(config: &Config) -> Vec<String> {
     refused
 }
 
-/// Why etched would reject the certificate of every client, although etcd accepts them.
+/// Returns a reason if etched would reject every client's certificate although etcd accepts them.
 fn client_lockout(config: &Config) -> Option<String> {
     let addresses = [&config.client, &config.client_http];
     let info = &config.client_tls.info;
@@ -57,7 +57,7 @@ fn client_lockout(config: &Config) -> Option<String> {
     Some(format!("TLS for clients: {}", etched_tls::unsupported_authorities(info)?))
 }
 
-/// Why members that run etched could not connect to each other with TLS, although members of etcd can.
+/// Returns the reasons why etched members could not connect to each other over TLS although etcd members can.
 fn member_lockouts<'a>(config: &Config, members: impl Iterator<Item = &'a Member>) -> Vec<String> {
     let is_unreachable = |url: &String| {
         let host = url.strip_prefix("https://").and_then(|address| address.rsplit_once(':'));
@@ -123,7 +123,8 @@ pub struct MoveVerdict {
     pub condition: Option<String>,
 }
 
-/// Decides whether a server with these settings may convert its data directory. The conversion checks the files.
+/// Decides whether a server with these settings may convert its etcd data directory. The files are validated later, by
+/// the conversion itself.
 pub fn check_move(config: &Config, step: MoveStep) -> MoveVerdict {
     let mut verdict = MoveVerdict::default();
     if Exchange::new(&config.data_dir).is_unfinished() {
@@ -186,9 +187,10 @@ enum Peer {
         name: String,
         release: String,
     },
-    /// Nothing listens at its URLs.
+    /// Nothing is listening at the peer's URLs.
     Stopped,
-    /// This does not prevent the start: its machine may be off, or etched may be converting its directory.
+    /// The peer's release could not be determined. This does not prevent the start, because its machine may be off, or
+    /// etched may be converting its directory.
     Unknown,
 }
 
@@ -216,7 +218,7 @@ fn ask_peers(
     members: impl Iterator<Item = Member>,
     wait: Duration,
 ) -> Option<Vec<Peer>> {
-    // The time for a TLS handshake follows from the election timeout.
+    // The TLS handshake timeout is derived from the election timeout.
     let config = &Config { election_timeout: wait, ..config.clone() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
     let found = runtime.block_on(async {

@@ -145,7 +145,7 @@ impl Member {
         &self.handle.state
     }
 
-    /// Proposes a write here.
+    /// Proposes a write on this member.
     fn put(&self, key: &str) -> Receiver<Outcome> {
         let put = pb::PutRequest { key: key.to_owned().into(), ..pb::PutRequest::default() };
         self.propose(RequestKind::Put, &put)
@@ -160,7 +160,7 @@ impl Member {
         receiver
     }
 
-    /// The leader and the term that this member knows.
+    /// Returns the leader and the term, as this member sees them.
     fn sees(&self) -> (Option<MemberId>, u64) {
         let term = self.state().raft.log_position().term;
         (self.state().leader(), term)
@@ -180,7 +180,7 @@ impl Cluster {
         Self::start_as(&Config::default())
     }
 
-    /// Starts members with these settings and their own names and addresses.
+    /// Starts members with the `common` settings, giving each its own name and addresses.
     fn start_as(common: &Config) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let held = [(); 3].map(|()| Ports::for_peers());
@@ -300,7 +300,8 @@ fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer(
     let began = Instant::now();
     let renewed = member.internals().lessor.lock().renew(7, member.now());
     assert_eq!(renewed.map(|renewed| renewed.ttl), Ok(2), "it has not run out, nor been revoked");
-    // The lease is no longer renewed, and the followers still commit before the leader's disk responds.
+    // Stop renewing, so that the lease expires. Meanwhile the followers must keep committing writes, although the
+    // leader's disk is still stalled.
     while member.lessor().time_to_live(7, member.now(), false).is_some() {
         assert!(began.elapsed() < PATIENCE, "it lives for ever");
         for follower in cluster.followers() {
@@ -320,7 +321,7 @@ fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
         features: vec![gate("LeaseCheckpoint"), gate("LeaseCheckpointPersist")],
         ..Config::default()
     });
-    // The remaining seconds, as the leader knows them.
+    // The lease's remaining TTL in seconds, according to the leader.
     let left = |member: &Member| {
         let state = member.state();
         let lease = state.lessor().time_to_live(7, state.now(), false);

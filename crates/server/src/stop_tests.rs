@@ -12,7 +12,7 @@ use etched_wal::disk::RealDisk;
 use crate::listen::Ports;
 use crate::run::{RunningMember, start_on};
 
-/// Starts a member, and a connection with a request that never ends.
+/// Starts a member, and opens a connection with a request that never completes.
 pub(crate) fn with_a_slow_client(directory: &tempfile::TempDir) -> (RunningMember, TcpStream) {
     let config = Config {
         data_dir: directory.path().join("data"),

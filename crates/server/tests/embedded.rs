@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use etched_server::{Config, Handle, Listen, start, start_cluster};
 
-/// How long a cluster may take for anything here.
+/// Timeout for every cluster operation in these tests.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Settings of the members `m0` to `m2`, whose log keeps few entries.
@@ -47,7 +47,7 @@ fn put(member: &Handle, value: usize) {
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
-/// Asks until the response has `part`.
+/// Repeats a request until its response contains `part`.
 fn wait_for(member: &Handle, (method, path, body): (&str, &str, &str), part: &str) -> String {
     let began = Instant::now();
     loop {
@@ -144,7 +144,7 @@ async fn a_member_that_fails_says_why_and_can_be_started_again() {
     let member = start(config.clone()).unwrap_or_else(|error| panic!("{error}"));
     member.ready().await.expect("a member");
     put(&member, 1);
-    // The log cannot begin its next file now.
+    // Moving the directory prevents the WAL from creating its next segment.
     std::fs::rename(&log, &away).expect("moved");
     let large = format!(r#"{{"key":"bGFyZ2U=","value":"{}"}}"#, "A".repeat(100_000));
     let is_written = |_| ask(&member, "POST", "/v3/kv/put", &large).starts_with("HTTP/1.1 200");
@@ -181,7 +181,8 @@ async fn a_member_stops_at_once_although_its_clients_stay() {
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
 }
 
-/// Linux still lists a thread for a moment after it was joined, with a flag that says that it exits.
+/// Whether a thread is still running. Linux briefly lists a thread after it was joined, with a flag that marks it as
+/// exiting.
 fn is_running(thread: &Path) -> bool {
     const PF_EXITING: u64 = 4;
     let Ok(stat) = std::fs::read_to_string(thread.join("stat")) else { return false };
@@ -224,7 +225,7 @@ fn members_that_have_stopped_leave_nothing_in_their_process() {
         runtime.block_on(member.ready()).expect("a member");
         times.push(began.elapsed());
     };
-    // The first ones fill caches.
+    // Warm up first, because the first starts fill caches.
     (0..10).for_each(|_| live());
     let before = possessions();
     (0..starts).for_each(|_| live());

@@ -1,5 +1,5 @@
-//! Fuzz test of whole calls: any bytes as requests of any methods, one after the other, on a new member. The input of a
-//! failure is enough to repeat it.
+//! Fuzzes complete gRPC calls: sends a sequence of arbitrary requests to arbitrary methods of a fresh member. The
+//! failing input alone reproduces a failure.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_fuzz::{Target, shape};
@@ -12,9 +12,9 @@ use crate::work_tests::live::Live;
 
 /// Maximum number of calls in one input.
 const CALLS_MAX: usize = 8;
-/// Bytes before a call's message: the method, how it is framed, its length.
+/// The size of the header before each call's message: the method, a framing flag, and the length.
 const CALL_HEAD: usize = 4;
-/// Calls that take real time: they hash passwords or copy the file.
+/// Methods that take real time, because they hash passwords or copy the database file.
 const SLOW: [&str; 6] = [
     "etcdserverpb.Auth/UserAdd",
     "etcdserverpb.Auth/UserChangePassword",
@@ -61,7 +61,7 @@ fn seeds(methods: &[&str]) -> Vec<Vec<u8>> {
         [vec![place as u8, 0, low, high], body.clone()].concat()
     };
     let alone = seeds.iter().map(call);
-    // So the later calls find some data.
+    // Combine calls, so that the later ones find some data.
     let together = seeds.iter().map(|seed| [call(&seeds[1]), call(seed), call(&seeds[2])].concat());
     alone.chain(together).collect()
 }
@@ -74,8 +74,8 @@ fn split(input: &[u8]) -> Option<(u8, bool, &[u8], &[u8])> {
     Some((*method, framing & 1 == 1, body, rest))
 }
 
-/// The first byte of a call chooses the method. If the second one is odd, the input also has the framing. The next two
-/// are the length of the message.
+/// The first byte of each call selects the method. If the second byte is odd, the message includes its own gRPC
+/// framing. The next two bytes are the message length.
 #[test]
 fn fuzzed_calls_are_answered_by_a_member_that_goes_on() {
     let methods = methods();

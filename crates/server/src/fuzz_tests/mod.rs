@@ -52,7 +52,8 @@ fn theirs_to_apply(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
     raft_request::ETCD_PRECEDENCE.iter().find_map(|tag| Some((*tag, found.remove(tag)?.to_vec())))
 }
 
-/// An entry in the log must be applied. So if etcd can read it, etched must read the same, in every field.
+/// Every log entry must be applied, so whenever etcd can decode an entry, etched must decode the same value in every
+/// field.
 #[test]
 fn fuzzed_entries_are_what_prost_decodes() {
     let root = Caller { username: "root".to_owned(), revision: 300 };
@@ -77,7 +78,7 @@ fn fuzzed_entries_are_what_prost_decodes() {
     Target::new(DIRECTORY, "entries").seeds(seeds).memory(64 << 10, 400).run(|input| {
         let usual = raft_request::decode(Bytes::copy_from_slice(input));
         if usual.as_ref().is_ok_and(|ours| ours.unknown == Some(raft_request::V2_REQUEST)) {
-            // This form does not come from etcd.
+            // etcd does not produce this form, so there is nothing to compare.
             return 3;
         }
         let careful = raft_request::decode_as_etcd(input);
@@ -108,7 +109,7 @@ fn fuzzed_entries_are_what_prost_decodes() {
     });
 }
 
-/// The same, without requests that change nothing.
+/// Like `theirs_to_apply`, but ignores requests that have no effect.
 fn theirs_applied(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
     theirs_to_apply(theirs).filter(|(tag, _)| !raft_request::NO_OP_REQUESTS.contains(tag))
 }
@@ -154,7 +155,7 @@ fn fuzzed_rows_of_a_snapshot_fill_a_store_or_are_refused() {
     });
 }
 
-/// The first byte chooses the table, the second how long the row's key is.
+/// The first byte selects the table, and the second is the length of the row's key.
 #[test]
 fn fuzzed_rows_of_the_cluster_are_read_or_refused() {
     const TABLES: [Table; 4] =
@@ -211,7 +212,7 @@ impl ChunkSource for Pieces {
 
 type Read = (Vec<Bytes>, Option<(Code, String)>);
 
-/// The messages of a body that comes in pieces of `length` bytes, and what ended it.
+/// Reads a body that arrives in pieces of `length` bytes. Returns its messages and how it ended.
 fn read(body: &[u8], length: usize, encoding: Encoding) -> Read {
     /// Maximum message size in bytes.
     const LIMIT: usize = 2000;
@@ -245,7 +246,7 @@ fn fuzzed_bodies_are_the_same_messages_in_whatever_pieces() {
         [&[7][..], &packed, &plain].concat(),
         [&[4][..], &plain[..plain.len() - 2]].concat(),
     ];
-    // zlib's own tables.
+    // The memory allowance covers zlib's internal tables.
     Target::new(DIRECTORY, "bodies").seeds(seeds).memory(512 << 10, 64).run(|input| {
         let Some((how, body)) = input.split_first() else { return 0 };
         let encoding = if how & 1 == 1 { Encoding::Gzip } else { Encoding::Identity };
@@ -258,7 +259,7 @@ fn fuzzed_bodies_are_the_same_messages_in_whatever_pieces() {
     });
 }
 
-/// Lines are `name: value`. Lines that HTTP itself would refuse are ignored.
+/// Each input line is a `name: value` header. Lines that are not valid HTTP headers are ignored.
 #[test]
 fn fuzzed_heads_are_judged() {
     let seeds = [

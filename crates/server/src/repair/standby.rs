@@ -24,7 +24,7 @@ use tokio::task::spawn_local;
 use crate::listen::{self, AcceptedStream, ConnectionLimits, ListenEndpoint, Ports};
 use crate::tls_settings::TlsSettings;
 
-/// A connection has one request, and is closed after this time.
+/// Each connection serves one request, and is closed after this time at the latest.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Listens for as long as the current `LocalSet` runs.
@@ -90,14 +90,14 @@ async fn serve_http(
         let (status, text) = match request.uri().path() {
             STATUS if is_peer => (StatusCode::OK, pages.status()),
             "/metrics" if !is_peer => (StatusCode::OK, pages.metrics()),
-            // A restart would only begin the repair again.
+            // Report the member as live, because a restart would only begin the repair again.
             "/livez" if !is_peer => (StatusCode::OK, "ok\n".to_owned()),
             _ => (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", pages.phase())),
         };
         let response =
             Response::builder().status(status).header("content-type", "text/plain; charset=utf-8");
         async move {
-            // A connection that is closed with unread bytes is reset, and its response may be lost.
+            // Drain the body. Closing a connection with unread bytes resets it, and the response may be lost.
             let mut body: hyper::body::Incoming = request.into_body();
             while let Some(Ok(_)) = std::future::poll_fn(|cx| {
                 hyper::body::Body::poll_frame(std::pin::Pin::new(&mut body), cx)

@@ -146,7 +146,7 @@ impl Handle {
     pub async fn shutdown(mut self) {
         let _ = self.stop.send(true);
         self.thread = None;
-        // The channel closes as the last act of the member's thread.
+        // The member's thread closes this channel just before it exits.
         while self.end.changed().await.is_ok() {}
     }
 }

@@ -59,12 +59,12 @@ use process::{Process, Progress};
 use serving::{address, spawn_network, spawn_peers};
 use span_exporter::SpanSender;
 
-/// The reason in the log when a removed member ends, with etcd's text.
+/// The reason that is logged when a removed member exits. The text matches etcd's.
 const REMOVED: &str = "the member has been permanently removed from the cluster";
-/// How long a removed member still serves, as in etcd.
+/// How long a removed member keeps serving, as in etcd.
 const REMOVED_DELAY: Duration = Duration::from_secs(1);
 
-/// The settings that [`Config`] does not have.
+/// Settings that are not part of [`Config`].
 #[derive(Clone, Default)]
 pub(crate) struct ExtraConfig {
     pub(crate) audit: Option<Audit>,
@@ -120,7 +120,7 @@ pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String
         let then = if *is_starting.borrow() { "not starting" } else { "shutting down" };
         tracing::info!(signal = signal_name(signal), "received signal; {then}");
         stop.send_replace(true);
-        // A start may be interrupted at any step, as by a power failure.
+        // Startup may be abandoned at any step, because it has to survive a power failure at any step anyway.
         if is_starting.wait_for(|is_starting| *is_starting).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -151,7 +151,7 @@ pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String
     }
 }
 
-/// Logs why the member ends. The exit code is 0, so that an init daemon does not start the member again.
+/// Logs that the member was removed. The exit code is 0, so that an init system does not restart the member.
 fn report_removal() {
     tracing::warn!(error = REMOVED, "server error");
     tracing::warn!("data-dir used by this member must be removed");
@@ -174,7 +174,7 @@ async fn run_until_signal<T: Send + 'static>(
     }
 }
 
-/// As in etcd, the process ends by the same signal, so that its parent can see it.
+/// Terminates the process by re-raising the signal, as etcd does, so that the parent process can see the cause.
 fn reraise_signal(signal: i32, exit_by_signal: bool) -> Result<(), String> {
     if exit_by_signal && std::process::id() != 1 {
         let _ = signal_hook::low_level::emulate_default_handler(signal);
@@ -182,7 +182,8 @@ fn reraise_signal(signal: i32, exit_by_signal: bool) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the member is stopping, by `stop` or by itself. Calls `ready` when the member serves clients.
+/// Waits until the member begins to stop, either because `stop` completes or by itself. Calls `ready` once the member
+/// serves clients.
 async fn until_stopping(lifecycle: &Lifecycle, stop: impl Future<Output = ()>, ready: impl Fn()) {
     let is_stopping = |phase: Phase| phase.stop_reason().is_some();
     let by_itself = async {
@@ -230,8 +231,8 @@ fn signal_name(signal: i32) -> &'static str {
     if signal == signal_hook::consts::SIGTERM { "terminated" } else { "interrupt" }
 }
 
-/// Starts a member with its log on `disk`. It uses the sockets in `ports`, and the snapshots that an earlier start in
-/// this process has received.
+/// Starts a member with its WAL on `disk`. Reuses the sockets in `ports`, and any snapshots that an earlier run in this
+/// process received.
 ///
 /// # Errors
 /// [`StartError`]: why the member cannot start.
@@ -365,14 +366,14 @@ impl RunningMember {
         self.state.lifecycle.published().await;
     }
 
-    /// Stops the member: it hands over its leadership, ends open streams, finishes requests, and writes everything to
-    /// the disk.
+    /// Stops the member gracefully: transfers leadership, ends open streams, drains requests, and flushes everything to
+    /// disk.
     pub(crate) fn stop(self) {
         let pause = async |time| std::thread::sleep(time);
         run_blocking(end_service(&self.state, &self.stop, &self.locking, pause));
         join(self.network);
         join(self.catch_up);
-        // The flusher's last checkpoint needs the log, so the raft thread ends after it.
+        // The flusher's last checkpoint needs the WAL, so the flusher must stop before the raft thread.
         self.state.store.stop_flusher();
         join(self.flusher);
         self.state.raft.send(Event::Stop);
@@ -380,7 +381,7 @@ impl RunningMember {
         if let Some(transport) = self.state.peers.transport() {
             transport.stop();
         }
-        // If a snapshot is being received, it ends with its connection.
+        // A snapshot that is still being received is aborted when its connection closes.
         let _ = self.stop_peers.send(true);
         join(self.peers);
         self.state.join_threads();
@@ -390,11 +391,12 @@ impl RunningMember {
         }
     }
 
-    /// Tells all threads to end, but waits for none, because a thread that the others need may have ended.
+    /// Signals all threads to exit without joining them, because a thread that the others depend on may already have
+    /// exited.
     fn abandon(&self) {
         let _ = self.stop.send(true);
         self.state.hub.close();
-        // A last checkpoint is not needed: the next start applies the log again.
+        // A final checkpoint is not needed, because the next start replays the WAL.
         self.state.raft.send(Event::Stop);
         self.state.store.stop_flusher();
         if let Some(transport) = self.state.peers.transport() {
@@ -404,7 +406,7 @@ impl RunningMember {
     }
 }
 
-/// Runs a future that blocks its thread wherever it has to wait.
+/// Runs a future that never returns `Pending`, because it waits by blocking the thread.
 fn run_blocking<T>(future: impl Future<Output = T>) -> T {
     match Box::pin(future).as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,
@@ -418,7 +420,8 @@ fn join(thread: JoinHandle<()>) {
     }
 }
 
-/// Returns an error if a seemingly empty member may have misplaced data. That is better advice than replacing it.
+/// Returns an error if the member looks empty only because its data are in the wrong place or were not fully restored.
+/// That error gives better advice than replacing the member.
 fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
     let unfinished = etched_datadir::restore::check_no_unfinished(disk, &config.data_dir).err();
     unfinished.or_else(|| etched_datadir::data_below::check(disk, &config.data_dir).err())

@@ -1,8 +1,9 @@
 //! Chooses a network thread for each connection, and starts further threads when the load needs them.
 //!
-//! Each thread that serves clients keeps memory of the allocator. But a connection never moves, so idle ones have to be
-//! spread before they get busy. The number of threads in use therefore grows with the square root of the connections,
-//! and also when all of them are busy (`docs/decisions/0180-threads-follow-the-load.md`).
+//! The allocator retains memory for each thread that serves clients, which favours few threads. However, a connection
+//! never moves between threads, so idle connections must be spread out before they get busy. The number of threads in
+//! use therefore grows with the square root of the number of connections, and also when all threads are busy
+//! (`docs/decisions/0180-threads-follow-the-load.md`).
 
 use std::io;
 use std::sync::Arc;
@@ -42,7 +43,7 @@ pub(super) struct NetworkThread<C> {
     hand_over: Box<dyn Fn(C, ConnectionGuard)>,
     connections: ConnectionGuard,
     metrics: RuntimeMetrics,
-    /// The time of the last sample, and how long the thread had worked until then.
+    /// The time of the last sample, and the thread's total busy time at that point.
     sample: (Instant, Duration),
     is_busy: bool,
 }
@@ -87,7 +88,7 @@ fn choose(loads: &[Load], threads_max: usize) -> usize {
     (0..in_use).min_by_key(|number| load(*number).connections).expect("one thread is in use")
 }
 
-/// Hands over connections until the stop. Returns the threads that it has started with `start`.
+/// Distributes connections to the threads until shutdown. Returns the threads that were started with `start`.
 pub(super) async fn distribute<C>(
     api: &Api,
     first: NetworkThread<C>,

@@ -1,4 +1,4 @@
-//! Gives the [`Supervisor`] of a member real threads and ports, for the command and for the library.
+//! Provides the member's [`Supervisor`] with real threads and ports, for both the binary and the library.
 
 use std::cell::Cell;
 use std::os::unix::process::CommandExt as _;
@@ -34,7 +34,7 @@ const FAILOVER_DELAY: Duration = Duration::from_millis(200);
 /// The number of ENOSPC on Linux and macOS.
 const ENOSPC: i32 = 28;
 
-/// The settings of the member that has this process to itself.
+/// The member's settings, set only if the member owns this process and may re-execute it.
 static REEXEC_CONFIG: OnceLock<Config> = OnceLock::new();
 
 /// The events that are reported to the owner of a member.
@@ -50,7 +50,7 @@ pub(super) struct Process<F> {
     /// When the first start gives up waiting for peers.
     pub(super) deadline: Cell<Option<Instant>>,
     extras: ExtraConfig,
-    /// Set between a stop for a snapshot and the next start.
+    /// The state carried from a stop for a snapshot to the next start.
     kept: Cell<Option<KeptState>>,
     runtime: Runtime,
     ports: Ports,
@@ -60,7 +60,7 @@ pub(super) struct Process<F> {
 }
 
 impl<F: Fn(Progress<'_>)> Process<F> {
-    /// Chooses the ports that `config` leaves to the system.
+    /// Creates the state, and assigns ephemeral ports wherever `config` has port 0.
     pub(super) fn new(
         config: Config,
         extras: ExtraConfig,
@@ -87,7 +87,7 @@ impl<F: Fn(Progress<'_>)> Process<F> {
         })
     }
 
-    /// Lets [`report_damage_on_panic`] start this program again, for a repair.
+    /// Allows [`report_damage_on_panic`] to re-execute this program for a repair.
     pub(super) fn enable_reexec(&mut self) {
         REEXEC_CONFIG.get_or_init(|| self.config.clone());
         self.has_panicked = std::env::var_os(AFTER_PANIC).is_some();
@@ -104,7 +104,7 @@ impl<F: Fn(Progress<'_>)> Process<F> {
     }
 
     async fn stop_requested(&self) {
-        // An error says that the owner is gone.
+        // An error means that the owner has dropped the sender.
         let _ = self.stopped.clone().wait_for(|stop| *stop).await;
     }
 }
@@ -151,12 +151,13 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
         }
         match mode {
             StopMode::Exit => {
-                // New clients are refused while the requests of the old ones drain.
+                // Refuse new clients while in-flight requests drain.
                 self.ports.release();
                 running.stop();
             }
             StopMode::Restart => {
-                // Dropped at the end: the last spans are sent, but the next start does not wait for the collector.
+                // Dropped at the end of this scope. The last spans are still sent, but the next start does not wait for
+                // the collector.
                 let _spans = running.spans.take();
                 let member = Arc::clone(&running.state);
                 let held_keys = Arc::clone(&running.held_keys);

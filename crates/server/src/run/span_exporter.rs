@@ -40,7 +40,7 @@ const BATCH_SPANS_MAX: usize = 512;
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// How often the thread checks for a full batch during `BATCH_DELAY`.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long the collector may take for a batch. It may restart within that time.
+/// Timeout for exporting a batch. It is long enough for the collector to restart.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of retries. Together they take longer than [`EXPORT_TIMEOUT`].
 const RETRIES_MAX: usize = 10;
@@ -49,7 +49,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time without a lost span after which the next loss is logged again.
 const QUIET_TIME: Duration = Duration::from_secs(60);
 
-/// Sends the spans of one member. When it is dropped, the thread sends what is left and ends.
+/// Exports the spans of one member. On drop, the thread sends the remaining spans and exits.
 pub(crate) struct SpanSender {
     provider: SdkTracerProvider,
     samples_roots: bool,
@@ -82,7 +82,7 @@ impl SpanSender {
         let batches = BatchExporter { exporter, spans, losses };
         let thread = spawn("spans", move || {
             runtime.block_on(batches.run(stopped));
-            // Only a connection or a DNS look-up may be left.
+            // Only a pending connection or DNS lookup can still be running.
             runtime.shutdown_background();
         });
         let provider = SdkTracerProvider::builder()
@@ -154,7 +154,7 @@ fn resource(config: &TracingConfig) -> Resource {
         .build()
 }
 
-/// Takes each span when it ends.
+/// A span processor that queues each finished span.
 #[derive(Debug)]
 struct Queue {
     spans: mpsc::Sender<SpanData>,
@@ -188,7 +188,7 @@ struct BatchExporter<E> {
 }
 
 impl<E: SpanExporter> BatchExporter<E> {
-    /// Sends spans until the sender of `stopped` is dropped, and then what is left, for no longer than
+    /// Exports spans until the sender of `stopped` is dropped. Then exports the remaining spans, for at most
     /// [`STOP_TIMEOUT`].
     async fn run(mut self, stopped: watch::Receiver<()>) {
         let mut stopping = stopped.clone();
@@ -237,7 +237,7 @@ impl<E: SpanExporter> BatchExporter<E> {
     }
 }
 
-/// Waits until there is a whole batch together with the `taken` spans, or for [`BATCH_DELAY`].
+/// Waits until the queued spans and the `taken` ones fill a batch, or until [`BATCH_DELAY`] has passed.
 async fn wait_for_batch<T>(taken: usize, spans: &mpsc::Receiver<T>, stopped: &watch::Receiver<()>) {
     let end = tokio::time::Instant::now() + BATCH_DELAY;
     while taken + spans.len() < BATCH_SPANS_MAX
@@ -253,7 +253,7 @@ struct DropReporter {
     /// Spans that found the queue full.
     unqueued: Arc<AtomicU64>,
     address: String,
-    /// When the last span was lost. None after the log says that the losses are over.
+    /// When the last span was lost. Reset to `None` once the end of the losses has been logged.
     last: Option<Instant>,
 }
 

@@ -10,7 +10,7 @@ use etched_proto::v3lockpb::{LockRequest, LockResponse};
 use crate::work_tests::client::{Call, Client};
 use crate::work_tests::member::{Member, rest, with_member};
 
-/// Longer than any pause between two tries.
+/// Longer than the maximum backoff between two deletion attempts.
 const AGAIN_WITHIN: Duration = Duration::from_secs(10);
 
 async fn lock(client: &mut Client, lease: i64) -> Call {
@@ -20,7 +20,7 @@ async fn lock(client: &mut Client, lease: i64) -> Call {
 /// The keys of the lock, in order.
 fn keys(member: &Member) -> Vec<String> {
     let reader = &member.state.reader;
-    // All that begin with `n/`.
+    // All keys with the prefix `n/`.
     let all = pb::RangeRequest { key: "n/".into(), range_end: "n0".into(), ..Default::default() };
     let (found, _) = reader.range(&all).expect("a range");
     let text = |kv: &bytes::Bytes| {
@@ -66,7 +66,7 @@ fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
     });
 }
 
-/// Disables authentication by a request of the server itself, because no user could do it.
+/// Disables authentication with an internal request, because no user has the permission to do so.
 fn disable_auth(member: &mut Member) {
     let id = member.state.raft.next_id();
     let caller = member.state.auth.internal_caller();
@@ -75,7 +75,7 @@ fn disable_auth(member: &mut Member) {
     assert!(!member.state.auth.is_enabled());
 }
 
-/// Waits until this many calls wait in the queue. Each of them watches its own key and the one before it.
+/// Waits until `calls` calls are queued for the lock. Each of them watches its own key and its predecessor's.
 async fn until_waiting(member: &Member, calls: usize) {
     while member.state.hub.counters().watchers < 2 * calls {
         tokio::task::yield_now().await;
@@ -86,7 +86,7 @@ fn delete(key: &'static str) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key.into(), ..Default::default() }
 }
 
-/// Lease 1 has the lock, and two calls with lease 2 wait for it.
+/// Acquires the lock with lease 1, and returns two calls with lease 2 that are waiting for it.
 async fn two_waiting_calls(member: &mut Member, client: &mut Client) -> (Call, Call) {
     let grants = [1, 2].map(|id| pb::LeaseGrantRequest { id, ttl: 600 });
     member.load(RequestKind::LeaseGrant, grants);

@@ -13,7 +13,7 @@ use crate::work_tests::member::with_member;
 fn a_lease_whose_id_the_server_chooses_is_a_new_one_also_when_the_clock_was_set_back() {
     const BEFORE: i64 = 20;
     with_member(async |member, client| {
-        // Each of these requests takes an id as well.
+        // Each of the grants below also consumes a generated ID, so skip that many.
         let first = member.state.raft.next_lease_id() + BEFORE + 1;
         let grant = |id| pb::LeaseGrantRequest { id, ttl: 60 };
         member.load(RequestKind::LeaseGrant, (first..first + BEFORE).map(grant));

@@ -18,7 +18,7 @@ const ENDING: i64 = 7;
 const LIVING: i64 = 8;
 const DAY: i64 = 24 * 3600;
 
-/// After this long a renewal is too old to be answered.
+/// After this delay, the result of a renewal is too stale to be sent.
 const TOO_OLD: Duration = Duration::from_millis(200);
 
 /// More messages than the HTTP/2 library buffers for a connection.

@@ -1,4 +1,5 @@
-//! Tests of a quiet client while another one floods the member. Revisions show in which order writes were served.
+//! Tests that a quiet client is served while another one floods the member. Revisions show the order in which writes
+//! were served.
 
 use etched_apply::raft_request::RequestKind;
 use etched_proto::etcdserverpb as pb;

@@ -50,7 +50,7 @@ fn warn_of_shared_ca(client: &PortTls, peer: &PortTls) {
     }
 }
 
-/// The settings for clients and for members, if they have certificates.
+/// The TLS settings for the client and peer ports. Each is present only if it has a certificate.
 #[derive(Clone, Default)]
 pub(crate) struct TlsSettings {
     client: Option<PortTls>,
@@ -77,7 +77,7 @@ impl TlsSettings {
         Ok(Self { client, peer, _monitor: monitor::start(sides) })
     }
 
-    /// Makes the client for connections to other members.
+    /// Creates the dialer for connections to other members.
     ///
     /// # Errors
     /// [`StartError::Tls`].

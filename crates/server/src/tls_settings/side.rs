@@ -1,4 +1,4 @@
-//! The certificates for clients, or those for other members: from the given files, or generated.
+//! The TLS certificates for either the client or the peer port, loaded from files or generated.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -63,7 +63,8 @@ impl PortTls {
         let years = tls.auto_years.filter(|_| info.is_empty());
         let generated = years.map(|years| AutoCert { directory, hosts, years });
         if let Some(generated) = &generated {
-            // As in etcd, other settings for certificates are ignored then.
+            // As in etcd, a generated certificate overrides all TLS settings except the cipher suites and protocol
+            // versions.
             let TlsInfo { cipher_suites, min_version, max_version, .. } = info;
             info = TlsInfo { cipher_suites, min_version, max_version, ..generated.ensure()? };
             expected = Expected::default();
@@ -82,7 +83,7 @@ impl PortTls {
         Ok(Some(Self { port, acceptor, client: None, generated }))
     }
 
-    /// Reads changed files, and returns the state of the certificates in both directions.
+    /// Reloads changed files, and returns the state of the certificates for incoming and outgoing connections.
     pub(super) fn report(&self) -> Report {
         let mut report = self.acceptor.tls().report();
         if let Some(dialing) = self.client.as_ref().map(|client| client.report()) {

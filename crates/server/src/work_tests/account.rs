@@ -1,4 +1,5 @@
-//! Counts the work of each part of a member: an allocator counts allocations, and a disk counts the work on the log.
+//! Measures the work of each part of a member. The allocator counts allocations, and the disk counts WAL writes and
+//! syncs.
 //!
 //! The parts of a member take turns on the thread of the test, and each turn is charged to one of them. The work of
 //! other threads is not counted.
@@ -25,7 +26,7 @@ pub(super) struct Logged {
 
 thread_local! {
     static CHARGED: Cell<Account> = const { Cell::new(Account::Uncharged) };
-    /// The thread's allocations at the last change of the account.
+    /// The thread's allocation totals when the current account was last charged or switched.
     static SETTLED: Cell<Allocated> = const { Cell::new(Allocated { calls: 0, bytes: 0 }) };
     static NETWORK: Cell<Allocated> = const { Cell::new(Allocated { calls: 0, bytes: 0 }) };
     static RAFT: Cell<Allocated> = const { Cell::new(Allocated { calls: 0, bytes: 0 }) };

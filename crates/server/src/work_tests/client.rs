@@ -52,7 +52,7 @@ impl Call {
         self.requests.send_data(framed(message), false).expect("the stream is open");
     }
 
-    /// Waits for that many responses.
+    /// Reads and discards `messages` responses.
     pub(crate) async fn skip(&mut self, messages: usize) {
         for _ in 0..messages {
             self.next_message().await.expect("the stream goes on");
@@ -69,7 +69,7 @@ impl Call {
         M::decode(message).expect("a message")
     }
 
-    /// The code of a call that is refused at once.
+    /// Returns the status code of a call that is rejected immediately.
     pub(crate) async fn refusal(mut self) -> String {
         let response = self.response.take().expect("nobody took it").await.expect("a response");
         response.headers()["grpc-status"].to_str().expect("digits").to_owned()

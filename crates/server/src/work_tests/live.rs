@@ -1,4 +1,4 @@
-//! A member and its client for tests without an async runtime. There is one call at a time.
+//! A member and its client, for synchronous tests. Calls run one at a time.
 
 use std::cell::{Cell, RefCell};
 use std::os::unix::net::UnixStream;
@@ -20,7 +20,8 @@ use crate::listen::{self, AcceptedStream, ListenEndpoint};
 const TURNS: usize = 60;
 
 thread_local! {
-    /// Whether something has panicked on this thread. tokio catches the panic of a task, but a release build ends.
+    /// Whether anything has panicked on this thread. tokio catches a task's panic here, but a release build would
+    /// abort.
     static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -71,7 +72,8 @@ impl Live {
         Self { runtime, local, member, client, _stop: stop }
     }
 
-    /// Sends `body`, framing included, to the method at `path`: how the call ended, or None if it did not.
+    /// Sends `body`, including its framing, to the method at `path`. Returns the call's status code, or `None` if the
+    /// call did not finish.
     ///
     /// # Panics
     /// If the server has closed the connection, or if one of its tasks has panicked.

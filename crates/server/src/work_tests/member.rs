@@ -1,4 +1,4 @@
-//! A whole member on one thread: the work of its raft thread and its network thread alternates with the client.
+//! A whole member on one thread, where the raft thread's work, the network thread's work and the client take turns.
 
 use std::future::poll_fn;
 use std::os::unix::net::UnixStream;
@@ -48,11 +48,11 @@ pub(crate) struct Member {
 fn config() -> Config {
     Config {
         data_dir: "/data".into(),
-        // The whole test uses one file of the log, and nothing is flushed automatically.
+        // The whole test fits into one WAL segment, and nothing is flushed automatically.
         log_segment_bytes: 32 << 20,
         commit_bytes: usize::MAX,
         election_timeout: Duration::from_secs(3600),
-        // The warning about a slow request allocates.
+        // Disable the slow request warning, because logging it allocates.
         warning_apply: Duration::from_secs(3600),
         warning_request: Duration::from_secs(3600),
         ..Config::default()
@@ -78,7 +78,7 @@ impl Member {
         Self { state: member, api, raft_thread, flusher: flusher.expect("nobody took it") }
     }
 
-    /// Waits until that many proposals wait for the raft thread, then lets it take them as one batch.
+    /// Waits until `proposals` proposals are queued, and has the raft thread process them as one batch.
     pub(crate) async fn replicate(&mut self, proposals: usize) {
         let mut events = self.proposed(proposals).await;
         self.round(&mut events);

@@ -1,16 +1,16 @@
-//! Compares the countable work of operations with a record: allocations of the network thread and of the raft thread,
-//! bytes written to the log, and its syncs.
+//! Compares the work of each operation with a recorded baseline: allocations on the network thread and the raft thread,
+//! bytes written to the WAL, and WAL syncs.
 //!
 //! ```text
 //! Client ──socket──> listen::serve ──> Inbox ──> RaftThread::handle_events ──> CountedDisk
 //! nobody's           network thread's                     raft thread's     log
 //! ```
-//! There are no times, so a busy machine gives the same numbers as an idle one. The parts of a member, which are
-//! threads in a server, take turns on the thread of the test. Each test has its own member, which is warmed up until
-//! its tables have their final size. `work_tests/record.txt` has the numbers per operation for the dev profile and the
-//! versions in `Cargo.lock`. A new version of a library may cost more, and this shows it.
+//! No times are measured, so a busy machine gives the same numbers as an idle one. The parts of a member, which are
+//! threads in a real server, take turns on the test's thread. Each test has its own member, which is warmed up until
+//! its tables have reached their final size. `work_tests/record.txt` holds the numbers per operation, for the dev
+//! profile and the versions in `Cargo.lock`. These tests therefore also show when a new library version costs more.
 //!
-//! More work than recorded is a regression. Less work has to be recorded too, or it could get lost again unnoticed:
+//! More work than recorded is a regression. An improvement must be recorded too, or it could be lost again unnoticed:
 //!
 //! ```text
 //! ETCHED_RECORD_WORK=1 cargo test -p etched-server work_tests
@@ -38,7 +38,7 @@ use record::{Work, check};
 
 /// Number of keys, which are overwritten in turn.
 const KEYS: usize = 100;
-/// Requests at the same time during the warm-up. No workload has more.
+/// Number of concurrent requests during the warm-up. No workload uses more.
 const AT_ONCE_MAX: usize = 200;
 /// Rounds of a workload before it is measured.
 const ROUNDS_BEFORE: usize = 20;
@@ -61,7 +61,7 @@ fn put(number: usize) -> pb::PutRequest {
     }
 }
 
-/// A write as Kubernetes makes it, with a condition that is true.
+/// A conditional write like those of Kubernetes, whose comparison succeeds.
 fn compare_and_put(number: usize) -> pb::TxnRequest {
     let op = |request| pb::RequestOp { request: Some(request) };
     let put = put(number);
@@ -80,7 +80,7 @@ fn compare_and_put(number: usize) -> pb::TxnRequest {
     }
 }
 
-/// A batch of puts, all under way at once.
+/// Runs `count` concurrent puts as one batch.
 async fn puts(member: &mut Member, client: &mut Client, count: usize) {
     let mut calls = Vec::new();
     for number in 0..count {
@@ -103,8 +103,9 @@ async fn transactions(member: &mut Member, client: &mut Client, count: usize) {
     }
 }
 
-/// Returns the work of `rounds` of `round`, per operation. Everything is flushed before, so that each measurement
-/// begins in the same state. The member's clock stands still, because a slow read or renewal causes other work.
+/// Runs `round` for `rounds` rounds, and returns the work per operation. Everything is flushed first, so that each
+/// measurement starts from the same state. The member's clock is paused, because a slow read or renewal would cause
+/// extra work.
 async fn measure(
     member: &mut Member,
     client: &mut Client,
@@ -131,7 +132,7 @@ async fn measure(
     Work::between(before, so_far(), rounds * operations)
 }
 
-/// Gives the tables of waiting requests their final size.
+/// Grows the tables of pending requests to their final size.
 async fn warm_up(member: &mut Member, client: &mut Client) {
     for _ in 0..4 {
         puts(member, client, AT_ONCE_MAX).await;
@@ -169,7 +170,7 @@ fn a_compare_and_put_alone_and_in_a_batch_costs_what_is_recorded() {
     });
 }
 
-/// 100,000 keys, in the store's file.
+/// Loads 100,000 keys, and flushes them to the database file.
 fn load_keys(member: &mut Member) {
     for part in 0..5 {
         let keys = (0..20_000).map(|number| pb::PutRequest {
