@@ -1,11 +1,11 @@
-//! etcd's proxies, which stand between clients and a cluster.
+//! etcd-compatible proxies, which run between clients and a cluster.
 //!
 //! ```text
 //! gateway:    client ── TCP ──> one of the endpoints
 //! grpc:       clients ── gRPC ──> the cluster, with few watches and streams
 //! discovery:  domain ── SRV records ──> endpoints
 //! ```
-//! The command `etched` reads the flags, and prints why a proxy does not start.
+//! The `etched` binary parses the flags, and prints the error if a proxy fails to start.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -4,7 +4,7 @@
 use http::{HeaderMap, HeaderValue};
 use tonic::Status;
 
-/// A header with the ids of all proxies that a request went through.
+/// The header that lists the ids of all proxies that a request has passed through.
 const VISITED_HEADER: &str = "etched-proxy-id";
 /// The error message for a request that has looped.
 pub(super) const LOOP_MESSAGE: &str = "the endpoints of the proxy lead back to the proxy itself";

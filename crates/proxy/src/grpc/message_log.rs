@@ -9,7 +9,7 @@ use etched_proto::json::{Encoder, Escape, Malformed};
 use etched_proto::schema::{MessageId, Schema};
 use tonic::Status;
 
-/// Methods whose messages have a password or a token.
+/// Methods whose messages contain a password or a token.
 const SECRET: [Method; 3] = [Method::Authenticate, Method::UserAdd, Method::UserChangePassword];
 
 #[derive(Debug, Clone, Copy)]

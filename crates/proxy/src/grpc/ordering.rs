@@ -104,7 +104,7 @@ impl RevisionOrdering {
 /// Makes a range request linearizable. The proxy's first read needs this, because clients may have read elsewhere.
 ///
 /// # Errors
-/// It cannot be decoded.
+/// The request cannot be decoded.
 pub(super) fn linearizable(request: &Bytes) -> Result<Bytes, Status> {
     let request = decode::<RangeRequest>(request)?;
     Ok(RangeRequest { serializable: false, ..request }.encode_to_vec().into())

@@ -93,7 +93,8 @@ impl ResponseSender {
         (Self(Arc::clone(&queue)), ResponseReceiver(queue))
     }
 
-    /// Adds a message of a shared watch, unless the client is too far behind. Returns whether it did.
+    /// Queues a message from a shared watch, unless the client is too far behind. Returns whether the message was
+    /// queued.
     pub(super) fn try_push(&self, first: &[u8], rest: &Bytes) -> bool {
         let mut queue = self.0.lock();
         let has_capacity = queue.bytes <= queue.all.limit(SHARED_BYTES_MAX);

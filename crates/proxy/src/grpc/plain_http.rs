@@ -1,4 +1,5 @@
-//! Plain HTTP: `/health` and `/metrics` of a server, `/proxy/health` and `/proxy/metrics` of this proxy, and profiles.
+//! Serves plain HTTP: `/health` and `/metrics` for an upstream server, `/proxy/health` and `/proxy/metrics` for the
+//! proxy itself, and profiles.
 
 use std::rc::Rc;
 use std::time::Duration;

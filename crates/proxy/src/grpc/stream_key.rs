@@ -1,5 +1,5 @@
-//! Clients share a stream only if three things are equal: their credentials, whether they require a leader, and the
-//! proxies that their requests have passed.
+//! The key that decides which clients may share an upstream stream. They must have the same credentials, agree on
+//! whether they require a leader, and have passed through the same proxies.
 
 use http::{HeaderMap, HeaderValue};
 

@@ -39,7 +39,7 @@ enum ResponseState {
 pub(in crate::grpc) enum StreamEnd {
     /// The connection was lost, or its member has no leader.
     Disconnected,
-    /// The server ended it.
+    /// The server ended the call with this status.
     Status(Status),
 }
 
@@ -65,7 +65,7 @@ impl BidiStream {
         matches!(&self.state, ResponseState::Streaming(response) if response.headers.contains_key(name))
     }
 
-    /// Sends a message. If the call has ended, [`Self::next`] reports it.
+    /// Sends a message. If the call has already ended, the error is reported by [`Self::next`].
     pub(in crate::grpc) fn send(&mut self, message: &impl Message) {
         let _ = self.body.send_data(with_prefix(&message.encode_to_vec()), false);
     }

@@ -23,8 +23,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many failed probes in a row, the streams fail over. A single probe may fail because of an election.
 const FAILOVER_THRESHOLD: u32 = 2;
-/// How often watch streams request progress. This is periodic because a frozen member cannot respond just before a
-/// failover.
+/// How often watch streams request progress. Requesting it only at failover would be too late, because a frozen member
+/// could not respond.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Probes the endpoints until the proxy exits. A single endpoint is not probed, because there is no alternative to it.

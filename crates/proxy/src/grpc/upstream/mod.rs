@@ -301,7 +301,7 @@ pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
 /// Determines from an h2 error whether the server may have processed the call.
 fn classify_error(error: &h2::Error) -> CallError {
     let refused = error.reason() == Some(Reason::REFUSED_STREAM);
-    // GOAWAY names the last stream that the server has seen, and h2 fails the later streams with this error.
+    // GOAWAY names the last stream that the server processed. h2 reports this error only for later streams.
     if refused || (error.is_go_away() && error.is_remote()) {
         return CallError::NotProcessed;
     }

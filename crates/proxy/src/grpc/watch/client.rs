@@ -244,7 +244,7 @@ impl Client {
         if let (EventSource::Own(watch_id @ 1..), Some(own_stream)) =
             (watcher.source.get(), &mut self.own_stream)
         {
-            // The server sends the response. The client may reuse the id immediately.
+            // The server's response confirms the cancellation to the client, which may reuse the id immediately.
             own_stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
         } else {
             self.confirm_cancel(id);
@@ -340,7 +340,7 @@ impl Client {
         if response.canceled {
             own_stream.ids.remove(&number);
             if !is_awaited {
-                // The client is not at fault. It will reconnect, perhaps with a new token.
+                // Return Unavailable, because the client is not at fault. It will reconnect, perhaps with a new token.
                 return Err(Status::unavailable("the watch was lost and cannot be created again"));
             }
             let shown = if response.watch_id == number { id } else { response.watch_id };
@@ -442,7 +442,8 @@ impl Client {
         if is_refresh {
             for watcher in self.watchers.values() {
                 if matches!(watcher.source.get(), EventSource::Own(1..)) {
-                    // A watch that resumed at the next revision would block progress responses until the next write.
+                    // Resume at this revision rather than the next, which would block the server's progress responses
+                    // until the next write.
                     watcher.next_revision.set(watcher.next_revision.get().max(revision));
                 }
             }

@@ -264,8 +264,8 @@ impl Group {
         for member in self.members.borrow().iter() {
             let is_asked =
                 member.request.progress_notify && member.source.get() == EventSource::Shared;
-            // The server that previously served this watcher may have been further ahead. A client's revision must
-            // never go back.
+            // Skip a watcher that is ahead of this notification, which can happen if its previous server was further
+            // ahead. A client's revision must never go back.
             if is_asked && member.next_revision.get() <= response.revision() + 1 {
                 encode_watch_id(member.id, &mut field);
                 // If the client's queue is full, skip the notification. The queued events tell the client the revision.

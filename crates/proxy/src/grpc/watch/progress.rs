@@ -77,8 +77,8 @@ impl PendingProgress {
         let (ready, ahead): (Vec<&Rc<Watcher>>, Vec<_>) =
             watchers.partition(|watcher| watcher.next_revision.get() <= header.revision + 1);
         for watcher in &ready {
-            // A quiet watch resumes from this revision, because its last event may be compacted. Resuming from the next
-            // revision would block the server's progress responses until that revision exists.
+            // Advance the resume revision, because a quiet watch's last event may be compacted. Do not advance it past
+            // this revision, which would block the server's progress responses until the next write.
             watcher.next_revision.set(watcher.next_revision.get().max(header.revision));
         }
         let ids = match ahead.is_empty() {

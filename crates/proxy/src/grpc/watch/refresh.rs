@@ -41,8 +41,8 @@ impl Refresh {
         self.is_requested
     }
 
-    /// Whether a progress response belongs to the proxy's request. It may predate a waiting client's request, so that
-    /// request must be sent again.
+    /// Returns whether a progress response answers the proxy's own request, and clears that request. Such a response
+    /// may predate a client's pending request, so the client's request must be sent again.
     pub(super) fn takes_response(&mut self) -> bool {
         std::mem::take(&mut self.is_requested)
     }

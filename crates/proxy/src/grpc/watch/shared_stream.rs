@@ -235,7 +235,8 @@ impl Watches {
     fn on_progress(&mut self, response: &Response) -> usize {
         let revision = response.revision();
         if self.refresh.takes_response() {
-            // A watch that resumed at the next revision would block progress responses until the next write.
+            // Resume at this revision rather than the next, which would block the server's progress responses until the
+            // next write.
             self.groups.values().for_each(|group| group.advance_to(revision - 1));
             if !self.calls.is_empty() {
                 send_progress_request(&mut self.stream);
