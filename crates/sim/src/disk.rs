@@ -23,7 +23,7 @@ pub enum Loss {
     Process,
     /// The power failed and nothing that was not synced had reached the disk.
     Unsynced,
-    /// The power failed; the seed decides which unsynced sectors and names had reached the disk.
+    /// The power failed. The seed decides which unsynced sectors and directory entries had reached the disk.
     Torn(u64),
 }
 
@@ -55,13 +55,13 @@ struct State {
     /// Handles that hold a lock, by file.
     locks: BTreeMap<Id, u64>,
     handles: u64,
-    /// Counts restarts: handles of an earlier boot are dead.
+    /// The number of restarts so far. Handles opened before the latest restart are invalid.
     boot: u64,
     operations: u64,
     crash_at: Option<u64>,
     crashed: bool,
     capacity: Option<u64>,
-    /// As `capacity`, but the store's file is on another disk.
+    /// Like `capacity`, but excludes the database file, as if that were on another disk.
     log_capacity: Option<u64>,
     store_volume: StoreVolume,
     /// See [`SimDisk::set_hidden_usage`].
@@ -122,7 +122,7 @@ impl SimDisk {
         self.state().capacity = bytes;
     }
 
-    /// Reports this many free bytes to the store from now on. None is unlimited.
+    /// Sets the free space that is reported to the store. `None` means unlimited.
     pub fn set_store_free_bytes(&self, bytes: Option<u64>) {
         self.state().store_volume = bytes.map_or(StoreVolume::Unlimited, StoreVolume::FixedFree);
     }
@@ -133,7 +133,8 @@ impl SimDisk {
         self.state().store_volume = StoreVolume::Size(bytes);
     }
 
-    /// Simulates another program that uses this many bytes of the volume. They limit writes, but are reported as free.
+    /// Simulates another program that uses this many bytes of the volume. These bytes are unavailable for writes, but
+    /// are still reported as free.
     pub fn set_hidden_usage(&self, bytes: u64) {
         self.state().hidden_usage = bytes;
     }
@@ -152,13 +153,13 @@ impl SimDisk {
         self.state().log_capacity = bytes;
     }
 
-    /// Reads, writes and syncs of the store's file so far.
+    /// Returns the number of reads, writes and syncs of the database file so far.
     #[must_use]
     pub fn store_operations(&self) -> u64 {
         self.state().store_operations
     }
 
-    /// Bytes that files take now.
+    /// Returns the space that all files currently occupy.
     #[must_use]
     pub fn reserved_bytes(&self) -> u64 {
         self.state().tree.reserved_bytes()
@@ -169,8 +170,8 @@ impl SimDisk {
         self.state().read_only = read_only;
     }
 
-    /// Makes the file sync after the next `syncs` ones fail with EIO. The data that it should have persisted are lost
-    /// at the next power cut, even if a later sync succeeds.
+    /// Lets `syncs` more file syncs succeed, and fails the next one with EIO. The data that the failed sync should have
+    /// persisted are lost at the next power cut, even if a later sync succeeds.
     pub fn fail_sync_after(&self, syncs: u64) {
         self.state().good_syncs = Some(syncs);
     }
@@ -348,7 +349,7 @@ pub struct SimFile {
 }
 
 impl SimFile {
-    /// Makes this the handle of a store's file.
+    /// Marks this handle as belonging to the database file.
     pub(crate) fn into_store_file(mut self) -> Self {
         self.is_store = true;
         self
@@ -370,7 +371,7 @@ impl SimFile {
         })
     }
 
-    /// Counts an operation of the store.
+    /// Counts one operation on the database file.
     pub(crate) fn counted(&self) -> &Self {
         self.disk.state().store_operations += 1;
         self

@@ -1,4 +1,4 @@
-//! The contents of one simulated file, now and when they were last durable.
+//! The current and the durable contents of one simulated file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,14 +20,14 @@ pub(crate) const fn blocks_of(offset: u64, length: usize) -> Range<u64> {
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
     pub(crate) bytes: Vec<u8>,
-    /// Space taken, from the start of the file.
+    /// The number of bytes reserved on disk, counted from the start of the file.
     pub(crate) reserved: u64,
     /// The allocated blocks, as opposed to holes.
     pub(crate) blocks: BTreeSet<u64>,
     durable_len: u64,
     /// The previous contents of the sectors changed since the last sync.
     unsynced: BTreeMap<u64, Vec<u8>>,
-    /// Sectors whose sync failed: the system forgot that they were changed.
+    /// The previous contents of sectors whose sync failed. The system no longer considers them dirty.
     lost: BTreeMap<u64, Vec<u8>>,
 }
 
@@ -76,7 +76,7 @@ impl Contents {
 
     /// Simulates a power cut. All unsynced sectors are lost, or a random subset of them with `torn`.
     pub(crate) fn power_cut(&mut self, mut torn: Option<&mut Rng>) {
-        // Vary the share of surviving sectors: the extremes find other bugs than 50 % does.
+        // Vary the share of surviving sectors, because the extremes find different bugs than 50 % does.
         let percent = torn.as_mut().map_or(0, |rng| rng.pick(&[0, 10, 50, 90, 100]));
         let mut kept = || torn.as_mut().is_some_and(|rng| rng.chance(percent));
         let len = if kept() { self.bytes.len() as u64 } else { self.durable_len };
@@ -105,12 +105,12 @@ impl Contents {
             grown.truncate(len as usize);
             self.bytes = grown;
         } else if len as usize > self.bytes.len() {
-            // Without optimisation, `resize` writes each byte by itself.
+            // In a debug build, `resize` would write one byte at a time.
             self.bytes.append(&mut vec![0; len as usize - self.bytes.len()]);
         }
     }
 
-    /// Keeps the durable version of the sectors that hold bytes `from..until`.
+    /// Saves the durable contents of the sectors that overlap bytes `from..until`.
     fn save_durable_sectors(&mut self, from: u64, until: u64) {
         if from >= until {
             return;

@@ -28,7 +28,7 @@ pub struct SimMedium {
 struct SimBackend(SimFile);
 
 impl SimDisk {
-    /// Opens the store's file at `path`, or makes it. A new file is filled in small steps.
+    /// Opens or creates the database file at `path`. A new file is filled in small steps.
     ///
     /// # Errors
     /// As [`Storage::open`].

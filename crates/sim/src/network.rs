@@ -15,11 +15,11 @@ pub struct FaultRates {
     pub duplicate: u64,
     /// Maximum delay of a message, in steps.
     pub delay: u64,
-    /// Percent of messages that take ten times as long.
+    /// Percentage of messages whose delay is ten times as long.
     pub late: u64,
 }
 
-/// One message, with the state that a snapshot's transport carries beside it.
+/// A raft message, with the state that accompanies it if it is a snapshot.
 #[derive(Debug, Clone)]
 pub struct Packet<S> {
     /// The raft message.
@@ -130,7 +130,7 @@ impl<S: Clone> Network<S> {
                     3 => from == one,
                     // Random links are cut.
                     4 => rng.chance(40),
-                    // In a ring.
+                    // Each member can send only to the next one in a ring.
                     _ => ids[(place + 1) % ids.len()] != to,
                 };
                 if is_cut {

@@ -1,4 +1,4 @@
-//! The directories of a simulated disk: their names now, and those that are durable.
+//! The directory tree of a simulated disk, with both the current and the durable entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -199,7 +199,7 @@ impl Tree {
             Node::File(contents) => contents.reserved,
             Node::Dir(_) => 0,
         };
-        // A file with two names takes its space once.
+        // Count a file with several hard links only once.
         let files: BTreeSet<&Id> = named.flatten().collect();
         files.into_iter().map(size).sum()
     }

@@ -35,7 +35,7 @@ fn fuzzed_segments_open_for_good_or_not_at_all() {
     let seeds = [[&[0][..], &first].concat(), [&[1][..], &second].concat()];
     let fixture = include_bytes!("../../wal/testdata/etcd-3.7.1.wal");
     let seeds = seeds.into_iter().chain([[&[0][..], fixture].concat()]);
-    // The disk is in memory too, and a torn segment is copied.
+    // The memory allowance covers the in-memory disk, and the copy that is made of a torn segment.
     Target::new(env!("CARGO_MANIFEST_DIR"), "segments")
         .inputs(500)
         .seeds(seeds)

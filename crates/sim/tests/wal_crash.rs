@@ -22,7 +22,7 @@ fn options(model: &Model) -> Options {
     }
 }
 
-/// What goes through `Wal::save` and `Wal::save_snapshot`, one record each.
+/// One record written by `Wal::save` or `Wal::save_snapshot`.
 #[derive(Debug, Clone)]
 enum Record {
     Entry(Entry),
@@ -34,7 +34,7 @@ enum Record {
 #[derive(Debug, Clone, Default)]
 struct Model {
     records: Vec<Record>,
-    /// This many of them are durable for sure.
+    /// The number of records that are guaranteed to be durable.
     durable: usize,
     /// Segments are created and removed on background threads.
     background_threads: bool,
@@ -73,7 +73,7 @@ impl Sum {
         }
     }
 
-    /// Newest mark that a start can use.
+    /// Returns the newest snapshot mark at which the WAL can be opened.
     fn newest_valid_mark(&self) -> u64 {
         let valid = self.marks.iter().filter(|&&mark| mark <= self.state.commit);
         valid.copied().max().unwrap_or(0)
@@ -117,7 +117,7 @@ fn random_data(rng: &mut Rng) -> Bytes {
         3 | 4 => rng.below_u64(700),
         _ => rng.below_u64(3000),
     };
-    // Zeros matter: they look like what was never written.
+    // Include zeros, because they look like unwritten space.
     let byte = if rng.chance(30) { 0 } else { rng.below_u64(256) as u8 };
     vec![byte; len as usize].into()
 }
@@ -170,7 +170,7 @@ fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Resu
     Ok(())
 }
 
-/// Starts as a server does: makes the log if there is none, else opens it at the newest valid mark.
+/// Starts like a server: creates the WAL if there is none, and otherwise opens it at the newest valid mark.
 fn start(disk: &SimDisk, model: &mut Model) -> Result<Wal<SimDisk>, etched_wal::Error> {
     let dir = Path::new(DIR);
     disk.create_parent();
@@ -193,7 +193,7 @@ trait CreateParent {
 }
 
 impl CreateParent for SimDisk {
-    /// The server makes its directories before the log; a crash there is not what is tested.
+    /// Creates the WAL's parent directory, as the server does beforehand. A crash during this step is not under test.
     fn create_parent(&self) {
         use etched_wal::disk::Disk as _;
         let _ = self.create_dir(Path::new(DIR).parent().unwrap());
@@ -256,7 +256,7 @@ fn a_log_lives_through_many_crashes_also_while_it_opens() {
         let disk = SimDisk::new();
         let mut model = Model { background_threads, ..Model::default() };
         for _ in 0..12 {
-            // Few operations: the crash comes while the log opens or repairs itself.
+            // With few operations, the crash hits while the WAL is being opened or repaired.
             let operations = if rng.chance(40) { rng.below_u64(8) } else { rng.below_u64(80) };
             disk.crash_after(operations);
             run(&mut rng, &disk, &mut model, 40);
@@ -293,7 +293,7 @@ fn what_was_read_of_a_log_outlives_a_power_cut_once_it_is_made_durable() {
         let conf_state = Some(ConfState { voters: vec![1], ..ConfState::default() });
         wal.save(Some(&HardState { term: 1, vote: 1, commit: 0 }), &[], true).unwrap();
         wal.save_snapshot(&SnapshotMark { index: 7, term: 1, conf_state }).unwrap();
-        // It is written, and the kill comes before the sync.
+        // Kill the process after the record is written, but before it is synced.
         disk.crash_after(1);
         wal.save(Some(&HardState { term: 1, vote: 1, commit: 7 }), &[], true).unwrap_err();
         drop(wal);

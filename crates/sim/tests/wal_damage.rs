@@ -11,7 +11,7 @@ use etched_sim::{Loss, SimDisk};
 use etched_wal::disk::Disk as _;
 use etched_wal::{Damage, Error, SnapshotMark, Wal};
 
-/// Bytes of a segment up to the zeros at its end.
+/// Returns the length of a segment without its trailing zeros.
 fn used(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| (last + 8) / 8 * 8)
 }
@@ -90,7 +90,7 @@ fn a_lost_sector_in_front_of_synced_records_is_damage_and_not_a_torn_end() {
     drop(wal);
     let path = segments(&disk)[0].clone();
     let whole = disk.read(&path).unwrap();
-    // Once in the middle of the record, once all of its beginning.
+    // First lose a sector in the middle of the record, then everything from its start up to the same point.
     for lost in [512..1024, 80..1024] {
         let mut bytes = whole.clone();
         bytes[lost].fill(0);

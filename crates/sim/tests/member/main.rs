@@ -64,14 +64,14 @@ fn start_after(
     testing::start(disk, &open, config, received)
 }
 
-/// What was acknowledged.
+/// The writes that the member has acknowledged.
 #[derive(Debug, Default)]
 struct Acknowledged {
     /// By revision: key and value.
     puts: BTreeMap<i64, (String, String)>,
     compacted: i64,
     roles: Vec<String>,
-    /// Names for roles that were tried.
+    /// The number of role names used so far, whether or not adding the role succeeded.
     role_names: u64,
 }
 
@@ -362,7 +362,7 @@ fn a_token_that_only_the_end_of_the_log_knows_is_no_good_after_a_restart() {
         let Ok(ApplyResponse::Auth(response)) = outcome.result else { panic!("{outcome:?}") };
         let AuthResponse::Token { assigned, .. } = *response else { panic!("{response:?}") };
         assert!(caller(&member, &assigned).is_ok());
-        // No later batch says that this one is committed.
+        // Crash now, before a later batch can record that this entry is committed.
         disk.crash_after(0);
         assigned
     });
@@ -488,7 +488,7 @@ fn a_lost_store_is_made_again_only_of_a_log_that_has_all_of_it() {
         propose(member, RequestKind::Put, &put).await.expect("a working disk");
     };
     let disk = SimDisk::new();
-    // Killed before anything but the log was written.
+    // Kill the member when only the WAL has been written.
     let booted = start(&disk).expect("a fresh member");
     with_member(booted, async |member, _| {
         put(&member).await;

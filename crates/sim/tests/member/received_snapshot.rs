@@ -99,14 +99,14 @@ fn live<T>(
     seen
 }
 
-/// What a leader sends.
+/// A snapshot as a leader sends it.
 struct Sent {
     mark: SnapshotMark,
     body: Body,
     state: State,
 }
 
-/// The same store, in the two forms that it is sent in.
+/// The contents of a snapshot, either as rows or as an etcd database file.
 #[derive(Clone)]
 pub(crate) struct Body {
     are_rows: bool,
@@ -118,7 +118,7 @@ async fn snapshot(member: &MemberState) -> (SnapshotMark, [Body; 2]) {
     sent(&member.store.view())
 }
 
-/// The snapshot of a store.
+/// Returns a snapshot's mark, and its contents in both formats.
 pub(crate) fn sent(view: &View) -> (SnapshotMark, [Body; 2]) {
     let mut bytes = Vec::new();
     let at = view.applied();
@@ -194,7 +194,7 @@ fn receive(disk: &SimDisk, sent: &Sent) -> Result<ReceivedSnapshots, String> {
     Ok(announced)
 }
 
-/// The same directory on a disk of its own.
+/// Copies the data directory to a new disk.
 pub(crate) fn copy(disk: &SimDisk) -> SimDisk {
     let copy = SimDisk::new();
     for directory in [DIRECTORY, LOG].map(Path::new) {
@@ -329,7 +329,7 @@ fn a_received_store_that_somebody_has_changed_meanwhile_is_read_as_any_other() {
     assert_eq!(booted.state.reader.current_revision(), main);
 }
 
-/// Otherwise the WAL would contain the snapshot's mark, and every later start would fail on it.
+/// If such a database were accepted, the WAL would contain the snapshot's mark, and every later start would fail on it.
 #[test]
 fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() {
     let disk = SimDisk::new();
@@ -345,7 +345,7 @@ fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() 
     let more = Body { bytes: [&rows.bytes[..], b"more"].concat().into(), ..rows };
     let cases = [
         (half(&database), "cut short"),
-        // One bucket that only a later release would know.
+        // Rename one bucket to a name that only a later release could know.
         (changed(&database, b"meta", b"metz"), "metz"),
         (changed(&rows, b"meta", b"metz"), "metz"),
         (half(&rows), "the rows end early"),

@@ -1,4 +1,4 @@
-//! Snapshots that no member could start from, and a crash at every step of a restore.
+//! Tests restoring from snapshots that no member could start from, and crashing at every step of a restore.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -204,7 +204,7 @@ fn a_left_over_beside_a_member_keeps_it_from_nothing() {
     assert_eq!(served(&disk, None), Ok(HASH));
 }
 
-/// A database of etcd's buckets with these rows, which ascend.
+/// Builds an etcd database from these rows, which must be in ascending order.
 fn database(rows: &[(&str, &[u8], &[u8])]) -> Vec<u8> {
     let (layout, _) = filled(Builder::measure(), rows);
     filled(Builder::write(layout, Vec::new()).expect("a vector takes all"), rows).1

@@ -487,7 +487,7 @@ fn a_change_of_members_that_etcd_refused_is_none() {
         ),
     ];
     rewrite(&disk, |hard_state, entries| {
-        // The first one is in the database already.
+        // The first change replaces an entry that the database has already applied.
         entries[0].kind = EntryKind::ConfChange;
         entries[0].data = refused[0].clone();
         for change in &refused {
@@ -520,7 +520,7 @@ fn a_log_with_more_learners_than_etcds_default_is_taken_over_where_as_many_are_a
             let change = conf_change(ConfChangeKind::AddLearnerNode, id, &member);
             append(disk, EntryKind::ConfChange, change);
         }
-        // It counts only if the second learner did.
+        // This promotion succeeds only if the second learner was added.
         let promote =
             conf_change(ConfChangeKind::AddNode, 0xdef, r#"{"id":3567,"isPromote":true}"#);
         append(disk, EntryKind::ConfChange, promote);
@@ -625,7 +625,7 @@ fn a_database_of_another_program_is_refused() {
 #[test]
 fn a_log_without_a_snapshot_record_is_refused() {
     let disk = Etcds::new().lay();
-    // Too long for the first file, which alone has such records.
+    // This entry is too long for the first segment, which is the only one with snapshot records.
     append(&disk, EntryKind::Normal, vec![0; 16 << 10].into());
     let (first, _) = log_of(&disk).into_iter().min().expect("a log");
     disk.remove(&Path::new(LOG).join(first)).expect("a working disk");

@@ -28,7 +28,7 @@ fn live(disk: &SimDisk, wal_dir: Option<&str>, puts: i64) -> Result<i64, String>
     Ok(revision)
 }
 
-/// Copies a directory without directories in it.
+/// Copies a directory that has no subdirectories.
 pub(super) fn copy(disk: &SimDisk, from: &Path, to: &Path) {
     disk.create_dir(to).expect("a working disk");
     for name in disk.list(from).expect("a folder") {

@@ -48,7 +48,7 @@ pub(crate) struct Outcome {
     pub(crate) pauses: u64,
     pub(crate) partitions: u64,
     pub(crate) lost_messages: u64,
-    /// Snapshots that were sent with more data than their message says.
+    /// Snapshots whose data were ahead of the index in their raft message.
     pub(crate) snapshots_ahead: u64,
     /// Snapshots that replaced the store of a member.
     pub(crate) snapshots: u64,
@@ -59,7 +59,7 @@ pub(crate) struct Outcome {
     pub(crate) changes: u64,
     /// Disks that got slow, hung or were full.
     pub(crate) disk_faults: u64,
-    /// Requests that had to end within a bound.
+    /// Requests that had to complete within a time limit.
     pub(crate) timed: u64,
     /// A checksum over everything that happened.
     pub(crate) trace: u64,
@@ -123,14 +123,14 @@ pub(crate) struct Checks {
     pub(crate) outcome: Outcome,
 }
 
-/// What is known of the leases with one id.
+/// The model of one lease id, which may be granted several times.
 #[derive(Debug, Clone, Copy, Default)]
 struct Lease {
-    /// The time before which it must not expire. None while there is no such lease.
+    /// The earliest time at which the lease may expire. `None` while the lease does not exist.
     until: Option<Duration>,
-    /// Its grants and revocations so far.
+    /// The number of grants and revocations so far.
     changes: u64,
-    /// When it was revoked, if its last change was an expiry.
+    /// When the lease was revoked, if its last change was an expiry.
     expired: Option<Duration>,
 }
 
@@ -139,7 +139,7 @@ struct Lease {
 pub(crate) struct SentRenewal {
     id: i64,
     at: Duration,
-    /// [`Lease::changes`] at that time.
+    /// The value of [`Lease::changes`] when the renewal was sent.
     changes: u64,
 }
 
@@ -149,7 +149,7 @@ impl Checks {
         assert_eq!(first, (id, life), "a term has two leaders: {term}");
     }
 
-    /// Member `id` has applied these entries.
+    /// Records and checks the entries that member `id` has applied.
     pub(crate) fn applied(&mut self, id: u64, journal: Journal, now: Duration) {
         for (entry, error, revision) in journal.entries {
             let mut sum = Sum::new(&[entry.term, revision as u64]);
@@ -213,12 +213,12 @@ impl Checks {
         }
     }
 
-    /// A client sends a renewal.
+    /// Records that a client sends a renewal.
     pub(crate) fn send_renewal(&self, id: i64, at: Duration) -> SentRenewal {
         SentRenewal { id, at, changes: self.leases.get(&id).map_or(0, |lease| lease.changes) }
     }
 
-    /// The client gets this TTL as the response.
+    /// Checks and records the TTL that a client received for a renewal.
     pub(crate) fn renewed(&mut self, sent: SentRenewal, ttl: i64) {
         let id = sent.id;
         let until = sent.at + Duration::from_secs(ttl as u64);
@@ -235,7 +235,7 @@ impl Checks {
         self.outcome.renewals += u64::from(ttl > 0);
     }
 
-    /// The leases whose time ended before `before`.
+    /// Returns the leases that were due to expire before `before`.
     pub(crate) fn overdue(&self, before: Duration) -> Vec<i64> {
         let is_over = |lease: &Lease| lease.until.is_some_and(|until| until < before);
         self.leases.iter().filter(|(_, lease)| is_over(lease)).map(|(id, _)| *id).collect()
@@ -247,7 +247,7 @@ impl Checks {
         assert_eq!(first, sum, "states differ: member {id}, index {index}");
     }
 
-    /// The hash that member `id` has computed for a compaction.
+    /// Checks the hash that member `id` computed for a compaction against the other members.
     pub(crate) fn compaction_hash(&mut self, id: u64, hash: &KvHash) {
         let at = (hash.revision, hash.compact_revision);
         let first = *self.hashes.entry(at).or_insert(hash.hash);
@@ -258,7 +258,7 @@ impl Checks {
         );
     }
 
-    /// A client got a response from a member that had applied `index`.
+    /// Records that a client got a response from a member that had applied `index`.
     pub(crate) fn answered(&mut self, index: u64, revision: i64) {
         self.acknowledged = self.acknowledged.max(index);
         self.seen = self.seen.max(revision);
@@ -287,7 +287,7 @@ impl Checks {
     }
 }
 
-/// The event of a record.
+/// Converts a record to its watch event.
 pub(crate) fn event((revision, record): &(Revision, Record)) -> Event {
     let kv = KeyValue::decode(record.bytes.clone()).expect("a record is a KeyValue");
     if !record.tombstone {

@@ -14,7 +14,7 @@ use crate::requests::LEASES;
 use crate::world::World;
 
 impl Running {
-    /// Proposes an entry as it is. So it may be a request that the API would refuse.
+    /// Proposes an entry without validation, so it may be a request that the API would reject.
     pub(crate) fn propose(&self, id: u64, data: Bytes, world: &World) {
         self.send_event(|waiter| Event::Propose { id, data, waiter: Some(waiter) }, world);
     }

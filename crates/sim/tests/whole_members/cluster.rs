@@ -64,7 +64,7 @@ pub(crate) fn run(seed: u64, actions: &[Action]) -> Outcome {
     })
 }
 
-/// Runs `work` with a clock that stands still, unless a cluster with this runtime makes a step.
+/// Runs `work` with a paused clock, which advances only when a cluster on this runtime takes a step.
 pub(crate) fn with_clock<T>(work: impl FnOnce(&Runtime) -> T) -> T {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -101,7 +101,7 @@ impl<'r> Cluster<'r> {
                 self.calls
                     .extend(host.work(&mut self.world).into_iter().map(|call| (arrives, call)));
             }
-            // The network takes one step at least. Without a distance, that step takes no time.
+            // Delivery takes at least one step. With zero latency, deliver the next step's messages now.
             if self.world.distance > 0 || !self.deliver(self.world.step + 1) {
                 break;
             }
@@ -182,7 +182,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    /// A removed member ends soon after a voter that it can reach knows of its removal.
+    /// Stops a removed member soon after a voter that it can reach has learnt of the removal.
     fn end_removed(&mut self) {
         let step = self.world.step;
         for at in 0..self.hosts.len() {
@@ -202,7 +202,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    /// Clients notice that their server is gone.
+    /// Disconnects the watches whose member is no longer running.
     fn drop_watches(&mut self) {
         for watch in &mut self.watches {
             let Some((id, life)) = watch.server() else { continue };
@@ -243,7 +243,7 @@ impl<'r> Cluster<'r> {
             Kind::ChangeMember => self.change_member(at, &mut rng),
             Kind::Watch => self.watch(at, &mut rng),
             Kind::Receive => self.receive_events(&mut rng),
-            // A paused member gets them when it wakes up.
+            // A paused member handles these requests when it resumes.
             Kind::Read => self.running().for_each(|up| up.read(&self.world)),
             Kind::Renew => host.up.iter().for_each(|up| up.renew(world)),
             kind => {
@@ -304,7 +304,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    /// Proposes any change, sensible or not.
+    /// Proposes a random membership change, which may be invalid.
     fn change_member(&mut self, at: usize, rng: &mut Rng) {
         let about = self.hosts[rng.below(self.hosts.len())].id;
         let new = self.hosts.len() as u64 + 1;
@@ -333,7 +333,7 @@ impl<'r> Cluster<'r> {
         self.hosts.push(joining);
     }
 
-    /// Repairs everything. Then the cluster must work again, and all members must be equal.
+    /// Heals all faults, and checks that the cluster works again and that all members have the same state.
     pub(crate) fn calm(&mut self) {
         self.world.network.heal();
         self.world.network.faults = FaultRates::default();
@@ -375,7 +375,7 @@ impl<'r> Cluster<'r> {
         leaders.max_by_key(|up| up.member.node().term())
     }
 
-    /// Whether all members have applied everything, and no lease is left that had ended at `repaired`.
+    /// Whether all members have applied all entries, and every lease that had expired by `repaired` has been revoked.
     fn is_well(&self, repaired: Duration) -> bool {
         let Some(leader) = self.leader().map(|up| &up.member) else { return false };
         let index = leader.applied();
@@ -411,7 +411,7 @@ impl<'r> Cluster<'r> {
         format!("{hosts:#?}, overdue leases {overdue:?}")
     }
 
-    /// All watches get the rest of their events, and end.
+    /// Delivers the remaining events to all watches, checks that none is missing, and ends the watches.
     fn check_watches(&mut self) {
         let leader = &self.leader().expect("the cluster works").member.state;
         let at = leader.member_id as usize - 1;
@@ -506,7 +506,7 @@ fn act_on(up: &mut Running, kind: Kind, rng: &mut Rng, world: &mut World) -> Res
             };
             catch_up(up, &budget)?;
         }
-        // A copy is refused on a full disk.
+        // Defragmentation is rejected on a full disk.
         Kind::Defragment if up.member.state.internals().storage.available_bytes() > 1 << 30 => {
             up.member.copy_store()?;
             world.checks().outcome.defragmentations += 1;

@@ -15,11 +15,12 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::Cluster;
 use crate::progress::{has_ended, spawn};
 
-/// Kills `kills` leaders, each as soon as it leads, while the other members have clients.
+/// Kills `kills` leaders in a row, each as soon as it is elected, while clients use the other members.
 pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
     let world = &cluster.world;
     let config = &cluster.world.config;
-    // The report, pre-vote, vote and first entry of each election, and then the request itself.
+    // Each election needs the report of the leader's exit, a pre-vote, a vote and the first entry. The request itself
+    // follows.
     let election = 4 * world.round_trip() + 3 * world.step_time();
     let bound = election * kills as u32 + 4 * world.round_trip() + config.heartbeat_interval;
     let limit = 2 * config.request_timeout();

@@ -137,7 +137,7 @@ fn a_useless_leader_hands_over_with_one_election_and_no_lease_is_lost() {
 
 #[test]
 fn the_leader_stays_if_no_other_member_would_do_better() {
-    /// Gets the leader and its followers.
+    /// Injects a fault, given the ids of the leader and its followers.
     type Trouble = fn(&mut Cluster<'_>, [u64; 3]);
     let troubles: [Trouble; 7] = [
         |cluster, all| cluster.world.starved = all.into(),
@@ -219,7 +219,7 @@ fn a_lease_expires_only_after_its_leader_has_stopped_waiting_for_an_overdue_quor
         cluster.run_until(limit, "the quorum is not overdue", |cluster| {
             cluster.leader().is_some_and(|up| up.member.node().is_quorum_overdue())
         });
-        // A wait for the disk delays expiry too. Without it, the last half second of the lease passes.
+        // A hanging disk also delays expiry. Repair the disk, so that the last half second of the lease can pass.
         cluster.hosts[at].repair_disks();
         let due = cluster.world.now() + Duration::from_secs(1) + etched_lease::EXPIRY_PASS_INTERVAL;
         cluster.run_until(limit, "the leader stays without a quorum", |cluster| {

@@ -1,5 +1,6 @@
-//! Checks that a store frees itself: its volume fills up with the keys of one lease, the lease ends, and the operator
-//! compacts and disarms the alarm. Then writes must work again. [`live`] does the same with random data and faults.
+//! Checks that a store recovers from a full volume. The volume fills up with the keys of one lease, the lease ends, and
+//! the operator compacts and disarms the alarm. Writes must then work again. [`live`] does the same with random data
+//! and faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +20,12 @@ const VOLUME_BYTES: u64 = 14 << 20;
 const LEASE: i64 = 300;
 /// Longer than it takes to fill the volume.
 const TTL: Duration = Duration::from_secs(30);
-/// With long keys, the tombstones need a good part of the space that the records need.
+/// Keys are long, so that the tombstones take a large fraction of the space that the records take.
 const KEY_BYTES: usize = 1000;
 const VALUE_BYTES: usize = 2800;
 const KEYS_PER_TXN: usize = 50;
 
-/// For a cluster of one member. Unless `is_revoked`, the lease expires.
+/// Runs the scenario on a single-member cluster. The lease is revoked if `is_revoked` is set, and expires otherwise.
 pub(crate) fn check(cluster: &mut Cluster<'_>, is_revoked: bool, seed: u64) {
     let up = cluster.leader().expect("the cluster works");
     let member = Arc::clone(&up.member.state);
@@ -55,7 +56,7 @@ async fn propose(
     member.propose(NoCredentials, kind, &request.encode_to_vec()).await?.result.map(drop)
 }
 
-/// Puts keys of one lease until that is refused.
+/// Puts keys with one lease until a put is rejected.
 async fn fill(member: Arc<MemberState>, seed: u64) -> Result<(), String> {
     let grant = pb::LeaseGrantRequest { id: LEASE, ttl: TTL.as_secs() as i64 };
     let mut rng = Rng::new(seed);
@@ -94,8 +95,8 @@ async fn compact(member: Arc<MemberState>) -> Result<(), String> {
     compacted.map_err(|error| format!("a compaction fails on a full volume: {error:?}"))
 }
 
-/// Fills the volumes with values of random sizes, and frees a part of them, some times over. The checks of the cluster
-/// see that no member fails, and that none loses an entry.
+/// Repeatedly fills the volumes with values of random sizes, and frees some of the space. The cluster's checks verify
+/// that no member fails or loses an entry.
 pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     cluster.hosts.iter().for_each(|host| host.disk.set_store_volume(2 * VOLUME_BYTES));
     for lease in LEASE..LEASE + 3 {
@@ -191,7 +192,7 @@ async fn fill_at_random(member: Arc<MemberState>, id: i64, seed: u64) -> Result<
     }
 }
 
-/// Deletes group 2 of a store that had this many `keys`, in parts.
+/// Deletes the keys of group 2 in several batches. `keys` is the number of keys that the store had.
 async fn free(member: Arc<MemberState>, keys: usize) -> Result<(), String> {
     let failed = |error| format!("a request fails on a full volume: {error:?}");
     member.wait_for_raft_thread().await.map_err(failed)?;

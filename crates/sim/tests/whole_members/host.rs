@@ -1,7 +1,7 @@
 //! One simulated machine: two disks, and the scheduler of the member that runs on it.
 //!
-//! A thread of the member runs when it has work and does not wait for a disk. The log thread and the flusher wait
-//! before their turn, so their results come late. Any other thread waits after a turn in which it has used a disk.
+//! A member's thread runs when it has work and is not waiting for a disk. The WAL thread and the flusher wait before
+//! their turn, so their results are delayed. Every other thread waits after a turn in which it used a disk.
 
 use std::future::Future as _;
 use std::path::Path;
@@ -85,17 +85,17 @@ pub(crate) struct Host {
     pub(crate) sleeps_until: u64,
     /// The step at which the member stops permanently, because another member knows of its removal.
     pub(crate) leaves_at: u64,
-    /// The step of its last crash, if the machine still refuses connections.
+    /// The step of the machine's last crash, if it is still refusing connections.
     pub(crate) refuses_from: u64,
 }
 
 /// A running member.
 pub(crate) struct Running {
-    /// Its network thread: the tasks of the member, and those of its clients.
+    /// The member's network thread, which runs the tasks of the member and of its clients.
     pub(crate) tasks: LocalSet,
     tasks_woken: Arc<Woken>,
     pub(crate) member: Member,
-    /// The number of this start on its machine.
+    /// The number of this start, counted per machine.
     life: u64,
     /// For each of [`THREADS`]: the disk that it waits for, and since when.
     waits: [Option<(Wait, Duration)>; THREADS.len()],
@@ -117,7 +117,7 @@ impl Wake for Woken {
 }
 
 impl Host {
-    /// A machine with an empty disk. The log of a founder begins with all founders.
+    /// Creates a machine with an empty disk. A founding member's initial log lists all founding members.
     pub(crate) fn new(id: u64, founders: u64) -> Self {
         let disk = SimDisk::new();
         disk.create_dir(Path::new(DIRECTORY)).expect("an empty disk");
@@ -198,7 +198,7 @@ impl Host {
         })
     }
 
-    /// Only a disk that has crashed or is full may make a member fail.
+    /// Handles a member's failure, which is acceptable only if its disk has crashed or is full.
     pub(crate) fn failed(&mut self, what: &str, error: &Failed, world: &mut World) {
         assert!(self.disk.has_crashed() || self.log_is_full, "{what}: member {}: {error}", self.id);
         self.crash(world.rng(self.id).next_u64(), world);
@@ -223,7 +223,7 @@ impl Host {
         self.sleeps_until = 0;
     }
 
-    /// The disks are fast again, and have space.
+    /// Removes all disk delays and capacity limits.
     pub(crate) fn repair_disks(&mut self) {
         self.delays = Delays::default();
         self.log_is_full = false;
@@ -238,7 +238,7 @@ impl Host {
             let mark = announced_mark(&message).expect("it comes with a snapshot");
             match snapshots::take(&self.disk, member.internals().received, &mark, &body) {
                 Ok(()) => {}
-                // The leader sends another one, also if the disk is too full for this one.
+                // The leader sends another snapshot in this case, and also if the disk is too full for this one.
                 Err(error) if body.index > mark.index && error.to_string().contains(IS_AHEAD) => {
                     return;
                 }
@@ -300,7 +300,7 @@ impl Running {
         panic!("a member never sleeps: {}", self.member.state.member_id);
     }
 
-    /// Gives a thread a turn, if it can have one. Returns whether it had one.
+    /// Gives a thread a turn if it is ready to run. Returns whether it ran.
     fn run_thread(
         &mut self,
         number: usize,
@@ -338,7 +338,7 @@ impl Running {
         result.map(|()| true)
     }
 
-    /// Compares what the last turn has applied with the other members.
+    /// Checks the entries applied in the last turn against the other members.
     fn check(&mut self, thread: Thread, world: &World) -> Result<(), Failed> {
         let id = self.member.state.member_id;
         let journal = self.member.take_journal();

@@ -23,7 +23,7 @@ use crate::host::{Failed, Running, member_id};
 use crate::snapshots::Body;
 use crate::world::World;
 
-/// Bytes of the largest message that passes a narrow link.
+/// The size of the largest message that passes a narrow link, which drops larger ones.
 pub(crate) const NARROW_BYTES: usize = 1400;
 
 /// What a member has sent in its last turns.
@@ -163,7 +163,7 @@ impl Running {
         Ok(())
     }
 
-    /// Takes an HTTP request or a response.
+    /// Handles an incoming HTTP request or response.
     pub(crate) fn receive_call(&self, call: Call, world: &World) {
         let Call { from, to, content, caller } = call;
         let mut body = match content {

@@ -1,13 +1,14 @@
-//! Whole members in one thread, by seed. They are those of the server: raft thread, log, apply, flusher, leases, users,
-//! membership, snapshots, compactions, defragmentations and watches. The clock, the disks and the network are simulated.
+//! A seeded simulation of whole members on one thread. The members run the server's real code for raft, the WAL, apply,
+//! the flusher, leases, users, membership, snapshots, compaction, defragmentation and watches. The clock, the disks and
+//! the network are simulated.
 //!
 //! ```text
 //! seed ──> actions ──> Cluster: Host (SteppedMember) ──messages──> Network ──> Host
 //!             ^                    └──> Checks: equal members, watches, leases, reads; then progress
 //!             └── fewer of them, as long as the same check fails: shrink
 //! ```
-//! At each index, all members must have changed the same. At every eighth index, and at the end, their whole states must
-//! be equal. `cargo xtask bugs` shows which bugs this finds.
+//! Each entry must have the same effects on all members. At every eighth index, and at the end, the members' whole
+//! states must be equal. `cargo xtask bugs` shows which bugs this simulation finds.
 
 mod api;
 mod checks;
@@ -38,7 +39,7 @@ use std::time::{Duration, Instant};
 
 use checks::Outcome;
 
-/// Seeds that each run of the tests goes through.
+/// The number of seeds in every test run.
 const FIXED_SEEDS: u64 = 25;
 
 /// Runs a seed. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
@@ -69,7 +70,8 @@ fn seeds(fixed: u64) -> impl Iterator<Item = u64> {
     seeds.take_while(move |_| seconds.is_none_or(|most| began.elapsed().as_secs() < most))
 }
 
-/// New seeds for `ETCHED_SIM_SECONDS`, or the seeds from 1 to `ETCHED_SIM_SEEDS`, or `ETCHED_SEED` alone.
+/// Runs the fixed seeds by default. `ETCHED_SIM_SECONDS` runs new seeds for that long, `ETCHED_SIM_SEEDS` runs the
+/// seeds from 1 to its value, and `ETCHED_SEED` runs a single seed.
 #[test]
 fn simulated_members_stay_equal_whatever_breaks() {
     if let Some(seed) = number("ETCHED_SEED") {

@@ -13,9 +13,9 @@ use crate::host::cluster_member;
 use crate::plan::{Action, Kind};
 use crate::world::{HEARTBEAT_STEPS, World};
 
-/// Seeds that each run of the tests goes through.
+/// The number of seeds in every test run.
 const FIXED_SEEDS: u64 = 60;
-/// Steps with faults.
+/// The number of steps during which faults occur.
 const STEPS: u64 = 150;
 
 #[test]
@@ -96,7 +96,7 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     let leaving = |cluster: &Cluster<'_>| {
         cluster.hosts.iter().filter(|host| host.leaves_at < u64::MAX).count()
     };
-    // Those that have applied their own removal.
+    // Counts the members that have applied their own removal.
     let aware = |cluster: &Cluster<'_>| {
         cluster.running().filter(|up| has_left(up, up.member.state.member_id)).count()
     };
@@ -132,7 +132,7 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     }
 }
 
-/// The member that is left must have the last write.
+/// Forces one member to continue alone, and checks that it has the last write.
 fn force_one(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     let leader = &cluster.leader().expect("the cluster works").member.state;
     let members = leader.members();
@@ -141,7 +141,7 @@ fn force_one(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     let limit = cluster.world.config.request_timeout();
     cluster.run_until(limit, "no answer", |cluster| cluster.world.checks().seen >= revision);
     if members.len() > 1 {
-        // A member of a cluster writes its commit index when it is idle.
+        // Wait, because a cluster member persists its commit index only when it is idle.
         (0..8 * HEARTBEAT_STEPS).for_each(|_| cluster.step());
     }
     let host = &mut cluster.hosts[members[rng.below(members.len())].id as usize - 1];

@@ -10,7 +10,7 @@ use etched_fuzz::Rng;
 pub(crate) struct Action {
     pub(crate) step: u64,
     pub(crate) kind: Kind,
-    /// Decides the details.
+    /// The seed for the action's random details.
     pub(crate) seed: u64,
 }
 
@@ -48,9 +48,9 @@ pub(crate) enum Kind {
     TransferLeader,
     /// The leader's process is killed.
     KillLeader,
-    /// The living leader refuses the connections of some members, or their connections are reset.
+    /// The leader keeps running, but refuses or resets the connections of some members.
     Refuse,
-    /// A store is damaged, and replaced by that of another member.
+    /// A member's store is damaged, and is replaced with a copy from another member.
     Repair,
 }
 

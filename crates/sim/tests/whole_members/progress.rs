@@ -1,10 +1,11 @@
-//! Checks that a cluster makes progress while a quorum can talk, although one of its members has a fault.
+//! Checks that a cluster makes progress as long as a quorum is connected, even if one member has a fault.
 //!
 //! ```text
 //! repaired cluster ──> one Fault ──> clients read, write and renew ──> repaired again
 //! ```
-//! Each read and write must end within a bound that follows from the round trip. Leases that are renewed must stay. A
-//! follower must catch up. If the leader has to be replaced, requests may fail until that is overdue.
+//! Each read and write must complete within a bound derived from the round-trip time. Leases that are renewed must
+//! survive, and a follower must catch up. If the leader has to be replaced, requests may fail until the time allowed
+//! for the failover has passed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,12 +36,12 @@ const KEPT: std::ops::Range<i64> = 100..200;
 const KEPT_TTL: i64 = 10;
 /// Leases that this client renews only once, when they have just expired.
 const EXPIRING: std::ops::Range<i64> = 200..205;
-/// etcd's client sends the renewals that are due at this interval, until they are answered.
+/// The interval at which etcd's client resends unanswered renewals.
 const RESEND: Duration = Duration::from_millis(500);
 
 /// Bytes of a value. A few of them fill [`MEMORY_BYTES`].
 const VALUE_BYTES: usize = 1000;
-/// The memory of a member whose store hangs.
+/// The memory budget of a member whose database disk hangs.
 const MEMORY_BYTES: usize = 4000;
 
 /// The fault injected into one member.
@@ -101,7 +102,7 @@ impl Bounds {
     }
 }
 
-/// A client, and why it has failed.
+/// A client task, which returns the reason if it fails.
 pub(crate) type Client = JoinHandle<Result<(), String>>;
 
 pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
@@ -202,7 +203,7 @@ fn bounds(cluster: &Cluster<'_>, fault: Fault) -> Bounds {
     let request = 2 * world.round_trip() + config.heartbeat_interval;
     let handover = 2 * config.election_timeout + 2 * request;
     let outage = match fault {
-        // An append is late after a second, and the leader then waits for one election timeout.
+        // An append counts as late after one second, and the leader then waits for one more election timeout.
         Fault::HangingLeaderLog => {
             (Duration::from_secs(1) + config.election_timeout + request).min(DISK_STALL_MAX)
                 + handover
@@ -305,7 +306,7 @@ pub(crate) fn has_ended(client: &mut Client) -> bool {
     let std::task::Poll::Ready(ended) = polled else { return false };
     match ended {
         Ok(Ok(())) => true,
-        // Its member has restarted on a snapshot.
+        // The client's member has restarted on a snapshot.
         Err(error) if error.is_cancelled() => true,
         Ok(Err(failure)) => panic!("{failure}"),
         Err(error) => panic!("{error}"),
@@ -356,7 +357,8 @@ async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
 async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), String> {
     let observer = &bounds.observer;
     let ttl = Duration::from_secs(KEPT_TTL as u64);
-    // The response for a lease with a checkpoint waits for the disk. In a real cluster, such a lease lasts for minutes.
+    // Renewing a lease that has a checkpoint waits for the disk. That is acceptable, because in a real cluster such a
+    // lease lasts for minutes.
     let gives_up = member.config.lease_checkpoint_interval >= ttl;
     let began = observer.now();
     // When each lease was last renewed.

@@ -12,8 +12,9 @@ use etched_sim::Loss;
 use crate::cluster::Cluster;
 use crate::snapshots::{self, Body};
 
-/// Takes the store of any other member that has all committed entries of member `at`. It may lack later entries that this
-/// one has acknowledged, or be far ahead. The machine may crash during the repair.
+/// Replaces the store of member `at` with a copy from another member that has applied all entries that `at` knows to be
+/// committed. The copy may lack later entries that `at` has acknowledged, or may be far ahead. The machine may crash
+/// during the repair.
 pub(crate) fn replace_store(cluster: &mut Cluster<'_>, at: usize, rng: &mut Rng) {
     let Some(up) = &cluster.hosts[at].up else { return };
     let id = up.member.state.member_id;

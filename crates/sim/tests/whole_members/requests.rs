@@ -109,7 +109,7 @@ fn txn(rng: &mut Rng, current: i64, depth: usize) -> pb::TxnRequest {
                 2 => Op::RequestRange(pb::RangeRequest {
                     key: key(number),
                     range_end: any_end(rng),
-                    // May be compacted.
+                    // This revision may be compacted.
                     revision: if rng.chance(50) { (current - 5).max(1) } else { 0 },
                     ..Default::default()
                 }),
@@ -145,7 +145,7 @@ fn compare(rng: &mut Rng, current: i64) -> pb::Compare {
 }
 
 fn alarm(rng: &mut Rng) -> pb::AlarmRequest {
-    // More often off than on.
+    // Deactivate the alarm more often than activating it.
     let action = if rng.chance(30) { AlarmAction::Activate } else { AlarmAction::Deactivate };
     let alarm = pb::AlarmType::Nospace as i32;
     pb::AlarmRequest { action: action as i32, member_id: 1 + rng.below_u64(2), alarm }
@@ -244,5 +244,5 @@ pub(crate) fn enable_auth(id: u64) -> Vec<Bytes> {
     entries.into_iter().zip(id..).map(with_id).collect()
 }
 
-/// Entries of [`enable_auth`].
+/// The number of entries that [`enable_auth`] returns.
 pub(crate) const ENABLE_AUTH: u64 = 8;

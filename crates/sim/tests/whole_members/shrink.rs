@@ -16,7 +16,7 @@ thread_local! {
     static CAUGHT: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Runs a cluster. A check that fails is an error with its message.
+/// Runs a cluster. Returns the failure message if a check fails.
 pub(crate) fn attempt(seed: u64, actions: &[Action]) -> Result<Outcome, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -52,8 +52,8 @@ pub(crate) fn shrink(seed: u64, actions: Vec<Action>, failure: &str) -> (Vec<Act
     fewest(actions, failure, RUNS_MAX, |fewer| attempt(seed, fewer).err())
 }
 
-/// The fewest actions that still fail in the same way, as far as leaving some out can find them. `fails` runs some
-/// actions, and returns the message of their failure.
+/// Removes actions for as long as the run still fails in the same way. The result is a local minimum. `fails` runs the
+/// given actions, and returns the failure message, if any.
 pub(crate) fn fewest<A: Clone>(
     mut actions: Vec<A>,
     failure: &str,

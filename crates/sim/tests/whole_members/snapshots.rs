@@ -15,7 +15,7 @@ use crate::host::{DIRECTORY, Failed};
 /// The contents of a snapshot: rows, or a database of etcd.
 #[derive(Debug, Clone)]
 pub(crate) struct Body {
-    /// The last entry whose changes it has.
+    /// The index of the last entry that the snapshot includes.
     pub(crate) index: u64,
     are_rows: bool,
     bytes: Bytes,
@@ -48,7 +48,7 @@ impl Body {
     }
 }
 
-/// Opens a store's file. All writes come from this thread, so that a crash can be repeated.
+/// Opens a database file. All writes happen on this thread, so that a crash is reproducible.
 pub(crate) fn open_store(
     disk: &SimDisk,
     path: &Path,
@@ -57,7 +57,7 @@ pub(crate) fn open_store(
     disk.open_store(path, Options { write_behind: false, ..options })
 }
 
-/// Makes a store of a received snapshot.
+/// Builds a store from a received snapshot.
 pub(crate) fn take(
     disk: &SimDisk,
     received: &ReceivedSnapshots,

@@ -12,7 +12,7 @@ pub(crate) fn sum(member: &Member) -> Result<u64, Failed> {
     let state = &member.state;
     let now = state.reader.hash_now(&|| true)?.expect("nothing cuts it short");
     let KvHash { hash, revision, compact_revision } = now.hash;
-    // Without a key, etcd's hash depends on the progress of the last compaction.
+    // If there are no live keys, etcd's hash depends on the progress of the last compaction, so ignore it.
     let hash = if now.has_live_keys { hash } else { 0 };
     let mut sum = Sum::new(&[u64::from(hash), revision as u64, compact_revision as u64]);
     let lessor = state.lessor();

@@ -49,7 +49,7 @@ impl Watch {
         }
     }
 
-    /// The member that served it, or none.
+    /// Returns the id and start number of the member that serves this watch, if any.
     pub(crate) fn server(&self) -> Option<(u64, u64)> {
         self.at.as_ref().map(|(id, life, _)| (*id, *life))
     }

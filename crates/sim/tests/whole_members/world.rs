@@ -19,7 +19,8 @@ pub(crate) const HEARTBEAT_STEPS: u32 = 4;
 /// The heartbeat interval in milliseconds, the heartbeats per election timeout, and the message latency in steps.
 pub(crate) type Timing = (u64, u32, u64);
 
-/// The round trips are 0, 50, 150, 300 and 600 ms. Some clusters have the default timeouts in spite of their distance.
+/// The round-trip times are 0, 50, 150, 300 and 600 ms. Some clusters keep the default timeouts despite their high
+/// latency.
 const TIMINGS: [Timing; 8] = [
     (100, 5, 0),
     (100, 10, 0),
@@ -95,7 +96,8 @@ impl World {
             draws: 0,
         };
         world.set_timing(timing);
-        // This leader needs up to three round trips for a renewal, and etcd needs one. At 600 ms that takes too long.
+        // This simulated leader needs up to three round trips per renewal, where etcd needs one. With 600 ms round
+        // trips that would be too slow.
         world.renews_singly &= world.config.heartbeat_interval < Duration::from_millis(600);
         world
     }
@@ -129,7 +131,7 @@ impl World {
         self.observer.checks.borrow_mut()
     }
 
-    /// Numbers that depend on the step and the machine, but not on what happened elsewhere.
+    /// Returns a random number generator that depends on the step and the machine, but not on events elsewhere.
     pub(crate) fn rng(&mut self, id: u64) -> Rng {
         self.draws += 1;
         Rng::new(self.seed ^ self.step << 32 ^ id << 24 ^ self.draws)

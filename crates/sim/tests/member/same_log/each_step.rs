@@ -1,5 +1,5 @@
-//! A crash at each step of a compaction. `received_snapshot.rs` does the same for a received snapshot, and the tests of
-//! [`defragment`](etched_member::store::flush::defragment) do it for a copy of the store's file.
+//! Tests a crash at each step of a compaction. `received_snapshot.rs` does the same for receiving a snapshot, and the
+//! tests of [`defragment`](etched_member::store::flush::defragment) for copying the database file.
 
 use bytes::Bytes;
 use etched_apply::raft_request::{self, RequestKind};
@@ -52,7 +52,7 @@ fn log() -> Leader {
 }
 
 fn start(disk: &SimDisk) -> Result<SteppedMember, Error> {
-    // Small steps of the sweep, and each commit is a checkpoint.
+    // Sweep in small steps, and make each commit a checkpoint.
     let config = Config { compaction_batch: 1, checkpoint_log_bytes: 0, ..leader::config(0) };
     SteppedMember::new(start_as(disk, config)?)
 }

@@ -136,7 +136,7 @@ impl Entries {
         batch.push(self.for_user("root", RequestKind::AuthEnable, &pb::AuthEnableRequest {}));
     }
 
-    /// Puts so many keys that a sweep has more than one step.
+    /// Returns a transaction that puts enough keys for a sweep to need more than one step.
     fn many(&mut self) -> pb::TxnRequest {
         let put = |number| {
             let key = format!("b{number:03}").into();
@@ -199,8 +199,8 @@ impl Entries {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.rng.chance(20) }
     }
 
-    /// Also returns whether keys may have been deleted by the end of the transaction. A put cannot keep the value or
-    /// lease of a deleted key.
+    /// Generates a transaction. Also returns whether keys may have been deleted by its end, because a put cannot keep
+    /// the value or lease of a deleted key.
     fn txn(&mut self, depth: u32, deleted: bool) -> (pb::TxnRequest, bool) {
         let compare = (0..self.rng.below_u64(3)).map(|_| self.compare()).collect();
         let (success, then) = self.branch(depth, deleted);
@@ -395,7 +395,7 @@ impl Entries {
         self.entry(EntryKind::ConfChange, change.encode())
     }
 
-    /// An entry of a shape that this server does not write, but reads.
+    /// Returns an entry in a form that etched never writes, but must be able to read.
     fn odd(&mut self) -> Entry {
         let put = self.put(false);
         let grant = pb::LeaseGrantRequest { id: 3, ttl: 7000 };
@@ -405,13 +405,13 @@ impl Entries {
         match self.rng.below_u64(4) {
             // Only one of several requests in an entry takes effect.
             0 => data.extend([grant, put].concat()),
-            // A field of a later release that is no request.
+            // An unknown field, as a later release might add, that is not a request.
             1 => {
                 encode_key(99, WireType::Varint, &mut data);
                 encode_varint(7, &mut data);
                 data.extend(put);
             }
-            // A read, which has no place in the log.
+            // A read request, which is normally never in the log.
             2 => {
                 encode_key(3, WireType::LengthDelimited, &mut data);
                 encode_varint(0, &mut data);

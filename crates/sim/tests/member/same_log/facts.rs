@@ -1,4 +1,4 @@
-//! What a member holds, in parts that can be compared one by one.
+//! A member's state as named facts, which can be compared one by one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +42,8 @@ pub(super) fn collect(member: &MemberState, is_swept: bool) -> Facts {
     facts
 }
 
-/// A snapshot is the same whether the index or the file measures it. Its last part is its hash.
+/// Checks that a snapshot is identical whether its size is measured from the key index or from the file. Comparing the
+/// last part is enough, because that part is the hash.
 fn check_snapshot(member: &MemberState, is_swept: bool) {
     let view = member.store.view();
     if is_swept && let Some(last) = view.last().expect("a whole file") {

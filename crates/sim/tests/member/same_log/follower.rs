@@ -21,7 +21,7 @@ pub(super) struct Fate {
     /// The usual maximum number of disk operations between a start and the next crash. 0 disables crashes.
     operations: u64,
     checkpoint_log_bytes: u64,
-    /// Keys that one step of a sweep looks at.
+    /// The number of keys that one sweep step examines.
     compaction_batch: usize,
     sweep: u64,
     flush: u64,
@@ -72,7 +72,7 @@ pub(super) struct Follower {
     rng: Rng,
     disk: SimDisk,
     config: Config,
-    /// None only while it starts.
+    /// `None` only while the member is starting.
     member: Option<SteppedMember>,
     happened: Happened,
 }
@@ -241,7 +241,7 @@ impl Follower {
         }
     }
 
-    /// A snapshot of its state at `index`.
+    /// Returns a snapshot of the member's state at `index`.
     pub(super) fn snapshot(&mut self, leader: &Leader, index: u64) -> Snapshot {
         self.stand(leader, index);
         let (mark, bodies) = received::sent(&self.member().state.store.view());
@@ -281,7 +281,7 @@ impl Follower {
         while self.member().is_sweeping() {
             self.survives(SteppedMember::sweep);
         }
-        // What an earlier sweep left, and the rest.
+        // Flush twice: once for what an earlier sweep left behind, and once for the rest.
         for _ in 0..2 {
             self.survives(SteppedMember::flush);
         }

@@ -1,4 +1,4 @@
-//! A simulated leader: it makes the messages that bring the log to the followers, and gets no responses.
+//! A simulated leader, which builds the messages that replicate the log to the followers. It receives no responses.
 
 use etched_cluster::initial::InitialMember;
 use etched_consensus::Entry;
@@ -7,10 +7,10 @@ use etched_member::state::config::Config;
 use etched_proto::raftpb::{self, MessageType};
 use etched_wal::SnapshotMark;
 
-/// Members that run.
+/// The number of running members.
 pub(super) const FOLLOWERS: usize = 4;
 
-/// The cluster, as member `place` has it in its configuration; the last one is the leader.
+/// Returns the configuration of the member at index `place`. The last member is the leader.
 pub(super) fn config(place: usize) -> Config {
     let member = |place| InitialMember {
         name: format!("member{place}"),
@@ -29,7 +29,7 @@ pub(super) fn config(place: usize) -> Config {
 
 pub(super) struct Leader {
     id: u64,
-    /// Entries that each member writes itself at its first start.
+    /// The number of bootstrap entries, which each member writes itself at its first start.
     first: u64,
     entries: Vec<Entry>,
 }
@@ -83,7 +83,7 @@ impl Leader {
         }
     }
 
-    /// Announces a snapshot whose database has come.
+    /// Returns the raft message for a snapshot whose database the follower has already received.
     pub(super) fn announce(&self, to: u64, mark: &SnapshotMark) -> raftpb::Message {
         let metadata = raftpb::SnapshotMetadata {
             conf_state: mark.conf_state.clone(),

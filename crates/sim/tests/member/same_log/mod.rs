@@ -26,14 +26,14 @@ use leader::Leader;
 
 type SteppedMember = stepped::SteppedMember<SimDisk>;
 
-/// Seeds that each run of the tests goes through.
+/// The number of seeds in every test run.
 const SEEDS: u64 = 24;
 /// How many times all members are brought to the same index.
 const STAGES: usize = 3;
 /// Maximum number of entries in one stage.
 const ENTRIES_MAX: u64 = 90;
 
-/// What happened to members.
+/// Counts of the events that the members went through.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct Happened {
     crashes: u64,
@@ -41,7 +41,7 @@ struct Happened {
     at_start: u64,
     snapshots: u64,
     copies: u64,
-    /// Starts on a file with a saved key index.
+    /// Starts from a database file with a saved key index.
     from_saved_index: u64,
     /// Stops and crashes during a compaction.
     half_swept: u64,

@@ -1,20 +1,20 @@
-//! Makes the random numbers of the standard library and of tokio follow from the seed.
+//! Derives the random numbers of the standard library and of tokio from the seed.
 //!
-//! tokio chooses at random which branch of a `select!` it polls first, and in which order a `watch` channel wakes its
-//! receivers. Only an unstable option seeds those choices. By default, their seed comes from the keys of `HashMap` and
-//! from a counter of the process. So each run gets a new process, and this module supplies the keys. That works only on
-//! Linux; elsewhere the checks run, but a seed may not repeat a failure.
+//! tokio randomises which branch of a `select!` it polls first, and the order in which a `watch` channel wakes its
+//! receivers. Only an unstable option can seed those choices. By default, their seed comes from `HashMap`'s random keys
+//! and from a process-wide counter. Each run therefore gets a new process, and this module supplies the keys. That
+//! works only on Linux. On other systems the checks still run, but a seed may not reproduce a failure.
 
 use std::sync::OnceLock;
 
 static SEED: OnceLock<u64> = OnceLock::new();
 
-/// Takes effect for threads that start afterwards.
+/// Sets the seed, which takes effect for threads that start afterwards.
 pub(super) fn fix(seed: u64) {
     SEED.set(seed).expect("one run per process");
 }
 
-/// Replaces the function of the C library. The standard library links to it weakly for this purpose.
+/// Overrides the C library's `getrandom`. The standard library links to it weakly in order to allow this.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "no stable interface seeds tokio")]
 #[unsafe(no_mangle)]

@@ -1,7 +1,8 @@
-//! What has really happened, as the first member to apply each entry reports it. Clients compare their responses with it.
+//! The true history of the cluster, as reported by the first member to apply each entry. Clients check their responses
+//! against it.
 //!
-//! The revisions give all writes one order. So the calls are linearizable if each response matches the history at its
-//! revision, and if that revision is not below any that a client had seen before the call began.
+//! Revisions put all writes in one order. The calls are therefore linearizable if each response matches the history at
+//! its revision, and that revision is at least as high as any that a client had seen before the call began.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use etched_wal::EntryKind;
 use prost::Message as _;
 use tokio::time::Instant;
 
-/// The user and the role whose rights change.
+/// The name of the user, and of the role, whose permissions change during a run.
 pub(super) const GUEST: &str = "guest";
 /// The prefix of the keys that the guest may use while it has its rights.
 pub(super) const SECRETS: &str = "s/";
@@ -45,9 +46,9 @@ impl Span {
 
 #[derive(Default)]
 pub(super) struct Lease {
-    /// The latest end that a response has promised.
+    /// The latest expiry time that a response has promised.
     promised_until: Option<Instant>,
-    /// Whether its client has asked for the revocation.
+    /// Whether the lease's client has requested its revocation.
     is_released: bool,
     pub(super) revoked: Option<Revocation>,
 }
@@ -63,7 +64,7 @@ pub(super) struct Rights {
     pub(super) is_auth_enabled: bool,
     pub(super) has_permission: bool,
     pub(super) has_role: bool,
-    /// While the guest may not use its keys: the store's revision when that began.
+    /// The store's revision at which the guest lost its permissions, or `None` while it has them.
     pub(super) denied_since: Option<i64>,
     /// How often the guest has regained its rights.
     grants: u64,
@@ -76,9 +77,10 @@ pub(super) struct History {
     events: BTreeMap<i64, Vec<Event>>,
     /// The values of each key by revision. None is a deletion.
     versions: BTreeMap<Bytes, BTreeMap<i64, Option<KeyValue>>>,
-    /// When each machine has first applied each revision. A machine skips the revisions of a snapshot.
+    /// When each machine first applied each revision. A machine has no entry for revisions that it received in a
+    /// snapshot.
     applied_at: BTreeMap<i64, BTreeMap<usize, Instant>>,
-    /// The numbers of the values that were written or refused.
+    /// The unique numbers of the values that were written or rejected.
     values: BTreeSet<Bytes>,
     /// The highest revision that any client has seen.
     pub(super) seen: i64,
@@ -89,7 +91,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Takes what a machine has just applied.
+    /// Records the entries that a machine has just applied.
     pub(super) fn record(&mut self, machine: usize, journal: Journal) {
         for (entry, error, revision) in journal.entries {
             if entry.index > self.index {
@@ -171,7 +173,7 @@ impl History {
         revision
     }
 
-    /// Notes that a client was told that this value is not written.
+    /// Records that a client was told that this value was not written.
     pub(super) fn refuse(&mut self, value: &Bytes) {
         let id = number_of(value);
         assert!(self.values.insert(id.clone()), "a refused write was applied: {id:?}");
@@ -193,13 +195,13 @@ impl History {
         revisions.flat_map(|(_, events)| events).filter(matches).cloned().collect()
     }
 
-    /// The revision that has deleted this incarnation of a key.
+    /// Returns the revision that deleted this generation of a key.
     pub(super) fn deletion(&self, kv: &KeyValue) -> Option<i64> {
         let mut later = self.versions[&kv.key].range(kv.create_revision..);
         later.find(|(_, value)| value.is_none()).map(|(revision, _)| *revision)
     }
 
-    /// When the first machine has applied a revision.
+    /// Returns the time at which a revision was first applied on any machine.
     pub(super) fn time_of(&self, revision: i64) -> Instant {
         *self.applied_at[&revision].values().min().expect("one has applied it")
     }

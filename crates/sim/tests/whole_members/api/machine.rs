@@ -1,4 +1,4 @@
-//! One machine, as faults and clients see it: its disk, its client port, and the switches of its process.
+//! One machine, as faults and clients see it: its disk, its client port, and the controls for its process.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::operator::site::initial;
 use crate::pipe::Port;
 
-/// For a while, each turn of a thread waits for its disk.
+/// A period during which each turn of one thread is delayed by a slow disk.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slowness {
     pub(super) thread: Thread,
@@ -29,9 +29,9 @@ pub(super) struct Machine {
     /// The services of the running member.
     pub(super) api: RefCell<Option<Arc<Api>>>,
     pub(super) is_running: Cell<bool>,
-    /// How many processes have ended. A restart on a snapshot keeps the process.
+    /// The number of processes that have exited. A restart on a snapshot stays in the same process.
     pub(super) exits: Cell<u64>,
-    /// True asks for a graceful stop.
+    /// Set to true to request a graceful stop.
     pub(super) stop: watch::Sender<bool>,
     pub(super) killed: Notify,
     /// No process starts before this time.

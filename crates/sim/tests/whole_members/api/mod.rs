@@ -5,7 +5,8 @@
 //! seed ──> plan ──> workloads ──> client ──pipe──> server: connection, handlers, member ──Wires──> other members
 //!            └────> faults            └── each response is compared with ──> history <── what members apply
 //! ```
-//! Each run has its own process; [`entropy`] says why. `ETCHED_SIM_LOG=1` prints every call and fault of a run.
+//! Each run has its own process, for the reason given in [`entropy`]. `ETCHED_SIM_LOG=1` prints every call and fault of
+//! a run.
 
 mod client;
 mod entropy;
@@ -24,8 +25,8 @@ use std::time::Instant;
 
 use crate::shrink;
 
-/// The seeds of the gate. Each large one finds a bug of `xtask/bugs/bugs.toml`. After a change to the plan or the
-/// workloads, `cargo xtask bugs` names new ones.
+/// The seeds that every test run uses. Each large seed finds one of the bugs in `xtask/bugs/bugs.toml`. After a change
+/// to the plan or the workloads, `cargo xtask bugs` reports new seeds.
 const FIXED_SEEDS: [u64; 8] =
     [1, 7, 42_636_135, 71_788_267, 130_370_366, 496_570_218, 722_749_081, 741_250_458];
 /// The test that a child process runs.
@@ -37,10 +38,10 @@ const OUTCOME: &str = "outcome: ";
 /// Maximum number of runs spent on shrinking a failure.
 const SHRINK_RUNS_MAX: usize = 150;
 
-/// How often each kind of thing has happened, and under `trace` a checksum of the whole run.
+/// Event counts by name. The entry `trace` holds a checksum of the whole run.
 type Outcome = BTreeMap<String, u64>;
 
-/// Runs some actions of a seed in a new process. A check that fails is an error with its message.
+/// Runs the given actions of a seed in a new process. Returns the failure message if a check fails.
 fn attempt(seed: u64, actions: &[usize]) -> Result<Outcome, String> {
     let mut child = Command::new(std::env::current_exe().expect("this program"));
     child.args(["--exact", TEST, "--nocapture"]).stdin(Stdio::null());
@@ -72,7 +73,7 @@ fn run(seed: u64) -> Outcome {
 
 /// The child's side of [`attempt`].
 fn run_here(seed: u64, actions: &[usize]) {
-    // tokio would catch the panic of a task.
+    // Install a hook, because tokio would otherwise swallow a task's panic.
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("{panic}");
         std::process::exit(1);

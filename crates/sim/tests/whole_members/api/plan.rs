@@ -57,7 +57,7 @@ pub(super) enum Kind {
 pub(super) struct Action {
     pub(super) at: Duration,
     pub(super) kind: Kind,
-    /// Decides the details.
+    /// The seed for the action's random details.
     pub(super) seed: u64,
 }
 
@@ -77,13 +77,14 @@ pub(super) struct Settings {
     pub(super) catch_up: etched_watch::Budget,
     pub(super) auth: Auth,
     pub(super) peer_latency: Duration,
-    /// How long the log and apply threads usually take to begin their work.
+    /// The usual delay before the WAL and apply threads start their work.
     pub(super) thread_delay: Duration,
-    /// How long work waits for a thread of a pool, and its result for the network thread.
+    /// How long a job waits for a pool thread, and how long its result then waits for the network thread.
     pub(super) pool_delay: Duration,
     /// The percentage of values that need a memory permit.
     pub(super) large_values: u64,
-    /// If set, all faults hit this machine and none is silent. Go clients with all endpoints must keep their leases.
+    /// If set, all faults hit this machine, and none is silent. Go clients that know all endpoints must then keep their
+    /// leases.
     pub(super) victim: Option<usize>,
 }
 
@@ -110,7 +111,8 @@ impl Plan {
     }
 }
 
-/// Most bugs need a client that is busy when a fault begins, or a command that a faulty member misses.
+/// Picks a start time close to a fault, because most bugs need a client that is busy when a fault begins, or a command
+/// that a faulty member misses.
 fn near_fault(workload: Workload, fault: Duration, rng: &mut Rng) -> Duration {
     let distance = millis(rng, &[300, 1000, 3000]);
     match workload {

@@ -1,4 +1,4 @@
-//! One run: starts a cluster, plays the actions, and checks that the cluster comes to rest and can restart.
+//! One run: starts a cluster, plays the actions, and checks that the cluster settles and can restart.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ async fn play(world: &Rc<World>, actions: &[Action]) {
     until(running, "a call does not end").await;
 }
 
-/// Waits until `obstacles` returns none.
+/// Waits until `obstacles` returns an empty list.
 async fn until(obstacles: impl Fn() -> Vec<String>, failure: &str) {
     let deadline = Instant::now() + PATIENCE;
     while !obstacles().is_empty() {

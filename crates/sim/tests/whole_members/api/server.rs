@@ -1,7 +1,8 @@
-//! The server on one machine. It takes the place of `etched-server`: pipes replace its sockets, and turns its threads.
+//! The server on one machine. This replaces `etched-server`, with pipes instead of sockets and scheduled turns instead
+//! of threads.
 //!
-//! The start is that of the operator's simulation. All clients and peers are served by one `LocalSet`, which stands still
-//! while the machine is frozen.
+//! Startup uses the same code as the operator simulation. One `LocalSet` serves all clients and peers, and is not
+//! polled while the machine is frozen.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -96,7 +97,7 @@ struct Run {
     member: Option<Member>,
     streams: Streams,
     is_restart: bool,
-    /// For each of [`THREADS`], since when it has had work.
+    /// For each of [`THREADS`], the time since which it has had pending work.
     waits_since: [Option<Instant>; THREADS.len()],
     /// The peers that raft believes to be connected.
     connected: BTreeSet<u64>,
@@ -306,7 +307,7 @@ impl Server {
         .await;
     }
 
-    /// Opens the missing streams to peers, and tells raft what the transport would.
+    /// Opens any missing streams to peers, and reports connection changes to raft as the real transport would.
     fn dial(&self, run: &mut Run, peer: &Peer) {
         let state = &run.api.member;
         self.world.wires.dial(peer);
@@ -349,7 +350,7 @@ impl Server {
         Ok(next)
     }
 
-    /// When a thread that has had work since `since` gets its turn.
+    /// Returns when a thread that has had pending work since `since` gets its turn.
     fn due(&self, thread: Thread, since: Instant) -> Instant {
         let is_behind_raft = matches!(thread, Thread::Log | Thread::Apply);
         let usual = since + self.world.settings.thread_delay * u32::from(is_behind_raft);

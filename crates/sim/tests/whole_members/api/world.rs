@@ -60,7 +60,7 @@ impl World {
         Instant::now() >= self.ends_at.get()
     }
 
-    /// Runs a fault. The cluster has to recover only after its end.
+    /// Runs a fault. The cluster is required to recover only after the fault has ended.
     pub(super) async fn disturb(&self, fault: impl Future<Output = ()>) {
         self.active_faults.update(|count| count + 1);
         fault.await;
@@ -68,7 +68,8 @@ impl World {
         self.last_fault_ended.set(Some(Instant::now()));
     }
 
-    /// Whether the cluster has had no excuse for any failure since `time`.
+    /// Whether the cluster has been free of faults and their after-effects since `time`, so that no failure is
+    /// acceptable.
     pub(super) fn is_healthy_since(&self, time: Instant) -> bool {
         self.active_faults.get() == 0
             && self.last_fault_ended.get().is_none_or(|ended| ended + RECOVERY <= time)

@@ -16,7 +16,7 @@ use crate::cluster::with_clock;
 use procedures::{PROCEDURES, perform};
 use site::Site;
 
-/// Each procedure is the first one of two seeds, with `AutoJoin` and without.
+/// Each procedure comes first in two seeds: one with `AutoJoin` and one without.
 const FIXED_SEEDS: u64 = 2 * PROCEDURES.len() as u64;
 
 fn run(seed: u64) {

@@ -1,4 +1,5 @@
-//! The network between machines. Unlike `links`, it finds a process by its URL, because ids change and can repeat.
+//! The network between machines. Unlike `links`, it addresses processes by URL, because member ids change and can be
+//! reused.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,7 +72,7 @@ impl Peer {
     }
 }
 
-/// The messages that a member has sent, and its connections: the URL of each peer, and since when.
+/// A member's outgoing messages, and the URL and start time of its connection to each peer.
 #[derive(Clone, Default)]
 pub(crate) struct Streams {
     sent: Arc<Mutex<Vec<Sent>>>,
@@ -160,7 +161,7 @@ pub(crate) struct Wires {
     listeners: RefCell<BTreeMap<String, Listener>>,
     /// The one-way latency.
     delay: Duration,
-    /// Until when nothing passes from the first URL to the second one.
+    /// The time until which traffic from the first URL to the second is dropped.
     cuts: RefCell<BTreeMap<(String, String), Instant>>,
     calls: mpsc::UnboundedSender<Call>,
     pub(crate) began: Instant,
@@ -225,7 +226,7 @@ impl Wires {
         self.listeners.borrow().keys().filter_map(|url| self.member_at(url)).collect()
     }
 
-    /// Opens the streams that a member lacks, with the checks of the transport.
+    /// Opens a member's missing streams, with the same checks as the real transport.
     pub(crate) fn dial(&self, from: &Peer) {
         let own = &from.state;
         let own_url = &from.state.config.advertise_peer_urls[0];

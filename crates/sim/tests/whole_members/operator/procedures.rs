@@ -77,7 +77,7 @@ pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
     }
 }
 
-/// A snapshot, and the acknowledged keys that it surely has.
+/// Takes a snapshot, and returns it with the acknowledged keys that it is certain to contain.
 async fn save(site: &Site) -> (Vec<u8>, Vec<String>) {
     let (kept, mut bytes) = (site.record.borrow().kept.clone(), Vec::new());
     let member = site.member(0).await;
@@ -143,7 +143,8 @@ fn restored(site: &Site, at: usize, snapshot: &[u8]) -> SimDisk {
     disk
 }
 
-/// Replaces the volumes one by one. Or all members stop first, and the last one returns once with its old data.
+/// Replaces the volumes, either in a rolling restart or after stopping all members. In the second case, the last member
+/// first comes back once with its old data.
 async fn replace_volumes(site: &mut Site, volumes: &[SimDisk]) {
     let order = site.shuffled();
     let stops_all = site.rng.chance(40);
@@ -169,7 +170,8 @@ async fn expect_to_stay_apart(site: &mut Site, at: usize) {
     assert_eq!(site.set_aside(at), before, "m{at} has given up the last copy");
 }
 
-/// The second restore of a snapshot begins at the same revision as the cluster that it replaces.
+/// Restores the same snapshot twice, so that the second restored cluster starts at the same revision as the one that it
+/// replaces.
 async fn restore(site: &mut Site) {
     let (snapshot, kept) = save(site).await;
     for _ in 0..2 {
@@ -196,7 +198,7 @@ async fn restore_on_one_member(site: &mut Site, order: &[usize]) {
     site.start_each(&order[1..]).await;
     if !site.auto_join {
         sleep(WHILE).await;
-        // The members have exited with this advice.
+        // Without `AutoJoin`, the empty members have exited and advised setting the cluster state to `existing`.
         site.stop(&order[1..]).await;
         site.machines
             .iter_mut()
@@ -205,7 +207,8 @@ async fn restore_on_one_member(site: &mut Site, order: &[usize]) {
     }
 }
 
-/// All volumes are copied at one moment. Otherwise a quorum may lack what one copy has applied, also with etcd.
+/// Rolls back to copies of the volumes. All copies are taken at the same moment, because otherwise a quorum may lack
+/// entries that one copy has applied. The same is true for etcd.
 async fn roll_back(site: &mut Site) {
     let (kept, mut volumes) = (site.record.borrow().kept.clone(), Vec::new());
     for at in 0..site.machines.len() {
@@ -241,7 +244,7 @@ fn copy(from: &SimDisk, to: &SimDisk, path: &Path) {
     names.iter().for_each(|name| copy(from, to, &path.join(name)));
 }
 
-/// Stops all members when each of them has all recorded writes.
+/// Stops all members once each of them has applied all recorded writes.
 async fn stop_all_at_rest(site: &mut Site, order: &[usize]) {
     site.record.borrow_mut().is_suspended = true;
     sleep(Duration::from_secs(2)).await;
@@ -257,7 +260,8 @@ async fn force_new_cluster(site: &mut Site, order: &[usize]) {
     }
 }
 
-/// The volume is emptied before the supervisor is switched off.
+/// Removes a member and adds it again. In between, the member is restarted on an empty volume, as happens if the volume
+/// is wiped before its supervisor is switched off.
 async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
     site.remove(at, through).await;
     site.stop(&[at]).await;
@@ -290,7 +294,7 @@ async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
     let machine = &mut site.machines[at];
     machine.disk = SimDisk::new();
     if site.auto_join {
-        // It was the first member, and the cluster has grown since then.
+        // These are the flags of a cluster's first member, from before the cluster grew.
         machine.config.initial_cluster = vec![initial(at)];
         machine.config.initial_cluster_state = ClusterState::New;
     }
@@ -303,7 +307,7 @@ async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
     site.has_lost_volume = true;
 }
 
-/// Without `AutoJoin`, the empty members form a new cluster, as those of etcd do.
+/// Without `AutoJoin`, the empty members form a new cluster, as etcd members do.
 async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
     stop_all_at_rest(site, order).await;
     site.record.borrow_mut().is_suspended = !site.auto_join;
@@ -353,7 +357,7 @@ async fn diverge(site: &mut Site, order: &[usize]) {
     assert_eq!(repair.kind, DamageKind::Divergence);
 }
 
-/// The members have run a release that keeps no history.
+/// Simulates an upgrade from a release that kept no log history.
 async fn upgrade(site: &mut Site, order: &[usize]) {
     site.stop(order).await;
     for machine in &site.machines {

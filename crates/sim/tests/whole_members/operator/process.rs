@@ -47,7 +47,7 @@ pub(crate) struct Process {
     pub(crate) wires: Rc<Wires>,
     pub(crate) client: PeerClient,
     pub(crate) seed: u64,
-    /// True asks for a clean stop.
+    /// Set to true to request a graceful stop.
     pub(crate) stop: watch::Receiver<bool>,
 }
 
@@ -198,7 +198,7 @@ impl Process {
         self.disk.restart(Loss::Process);
     }
 
-    /// Returns when the member is stopped or removed, has got a snapshot, or fails.
+    /// Runs the member until it is stopped or removed, receives a snapshot, or fails.
     async fn run(&self, member: &mut Member, streams: Streams) -> Result<(), Failed> {
         let state = Arc::clone(&member.state);
         let local = LocalSet::new();

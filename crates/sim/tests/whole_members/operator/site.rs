@@ -39,7 +39,7 @@ pub(super) struct Site {
     pub(super) auto_join: bool,
     pub(super) machines: Vec<Machine>,
     pub(super) record: Rc<RefCell<Record>>,
-    /// Whether a volume has already gone missing today. A second loss needs manual commands.
+    /// Whether a volume has already been lost in this run. Recovering from a second loss needs manual commands.
     pub(super) has_lost_volume: bool,
     wires: Rc<Wires>,
 }
@@ -147,7 +147,7 @@ impl Site {
         self.repeat(at, "serve", async |member| Some(member)).await
     }
 
-    /// Repeats a command at the member on a machine until it succeeds.
+    /// Retries a command on the member of machine `at` until it succeeds.
     pub(super) async fn repeat<T>(
         &self,
         at: usize,
@@ -176,7 +176,8 @@ impl Site {
         .await;
     }
 
-    /// `etcdctl member add`, a start with an empty volume and the settings that it prints, and `member promote` for a learner.
+    /// Runs `etcdctl member add`, starts the member on an empty volume with the printed settings, and runs `member
+    /// promote` if it is a learner.
     pub(super) async fn add(&mut self, at: usize, through: usize) {
         self.stop(&[at]).await;
         let is_learner = self.rng.chance(50);
@@ -216,7 +217,7 @@ impl Site {
         for at in 0..self.machines.len() {
             self.member(at).await;
         }
-        // Members that differ would notice it in this time.
+        // Give the members time to notice if their data differ.
         sleep(Duration::from_secs(3)).await;
         let kept = self.record.borrow().kept.clone();
         for at in 0..self.machines.len() {

@@ -18,7 +18,7 @@ use super::super::world::World;
 use super::Place;
 use crate::pipe::{Link, Route, Socket};
 
-/// The message of a call that the server has not begun. gRPC repeats such a call.
+/// The error message for a call that the server did not start processing. gRPC retries such a call.
 pub(super) const REFUSED: &str = "the stream was refused";
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
@@ -108,7 +108,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// A failure shows in the next response.
+    /// Sends a message. A failure is reported by the next read.
     pub(crate) fn send(&mut self, message: &impl Message, is_last: bool) {
         let mut framed = BytesMut::new();
         framed.put_u8(0);
@@ -173,7 +173,7 @@ fn broken(error: h2::Error) -> Status {
     Status::unavailable(format!("transport: {error}"))
 }
 
-/// The channels of a client, which take calls in turn.
+/// A client's channels, which are used in round-robin order.
 pub(super) struct Balancer {
     pub(super) channels: Vec<Rc<Channel>>,
     pub(super) changed: Rc<Notify>,

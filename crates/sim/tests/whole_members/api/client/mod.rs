@@ -1,4 +1,4 @@
-//! A client of the cluster. It chooses endpoints, logs in, repeats calls by the rules of Go's client, and gives up at
+//! A simulated client. It chooses endpoints, logs in, retries calls by the rules of the Go client, and gives up at
 //! deadlines or at random.
 //!
 //! The checks that apply to every call are here: a healthy cluster answers promptly, no call fails with an internal error,
@@ -43,13 +43,13 @@ const BACKOFF: Duration = Duration::from_millis(25);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Style {
     Go,
-    /// A gRPC client that repeats a call only after a new login, or if its stream was refused.
+    /// A gRPC client that retries a call only after a new login, or if its stream was refused.
     Plain,
     /// Opens a connection to the JSON gateway for each call.
     Json,
 }
 
-/// A process of a machine.
+/// Identifies one server process on one machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub(super) machine: usize,
@@ -58,12 +58,12 @@ pub(super) struct Place {
 
 struct Token {
     text: String,
-    /// How often the guest's password had been changed at the login.
+    /// How many times the guest's password had been changed when this token was issued.
     password_changes: u64,
     accepted_by: RefCell<BTreeSet<Place>>,
 }
 
-/// The result of a call, and how it came about.
+/// The result of a call, with details of its attempts.
 pub(super) struct Reply<M> {
     pub(super) result: Result<M, Status>,
     /// Where each attempt went.
@@ -89,19 +89,19 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// A client with random habits.
+    /// Creates a client with a random style and random settings.
     pub(super) fn any(world: &Rc<World>, user: &'static str, rng: &mut Rng) -> Rc<Self> {
         let style = rng.pick(&[Style::Go, Style::Go, Style::Plain, Style::Json]);
         Self::with_style(world, user, style, rng)
     }
 
-    /// A client with random habits that can open streams.
+    /// Like `any`, but always uses gRPC, so the client can open streams.
     pub(super) fn grpc(world: &Rc<World>, user: &'static str, rng: &mut Rng) -> Rc<Self> {
         let style = rng.pick(&[Style::Go, Style::Go, Style::Plain]);
         Self::with_style(world, user, style, rng)
     }
 
-    /// A patient Go client with one endpoint.
+    /// Creates a Go client with one endpoint, which never cancels calls at random.
     pub(super) fn at(world: &Rc<World>, user: &'static str, machine: usize, rng: &mut Rng) -> Self {
         Self::new(world, user, Style::Go, vec![machine], rng)
     }
@@ -190,7 +190,8 @@ impl Client {
         self.call_within(rpc, request, limit).await.result
     }
 
-    /// Gives up after `limit`. The server learns of that either from a deadline or only from the cancellation.
+    /// Makes a call, and gives up after `limit`. The server learns of the limit either from a deadline or only from the
+    /// cancellation.
     pub(super) async fn call_within<M: Message + Default>(
         &self,
         rpc: &Rpc,
@@ -230,7 +231,7 @@ impl Client {
         let is_excused = match error.code() {
             Code::Unavailable => false,
             Code::DeadlineExceeded => limit.is_some_and(|limit| began.elapsed() >= limit / 2),
-            // A half-closed write does not wait for its token.
+            // The gateway cancels a half-closed write instead of waiting for its token's entry to be applied.
             Code::Cancelled => self.half_closes && self.token.borrow().is_some(),
             _ => true,
         };
@@ -302,7 +303,8 @@ impl Client {
         result
     }
 
-    /// Whether a call that begins now must fail for its token. Only the guest keeps to calls for which that is promised.
+    /// Whether a call that starts now must be rejected because of its token. This is checked only for the guest,
+    /// because only the guest restricts itself to calls with that guarantee.
     fn is_invalid(&self, rpc: &Rpc, token: Option<&Token>) -> bool {
         let history = self.world.history();
         self.user == GUEST
@@ -369,7 +371,7 @@ impl Client {
     }
 }
 
-/// Locks and elections return the text of an error with another code.
+/// Whether `status` is this error. Only the text is compared, because locks and elections return a different code.
 pub(super) fn is(status: &Status, error: Error) -> bool {
     status.message() == error.status().1
 }
@@ -387,7 +389,7 @@ pub(super) fn is_refusal(status: &Status) -> bool {
         || errors.into_iter().any(|error| is(status, error))
 }
 
-/// No simulated fault justifies these codes.
+/// Panics on a status code that no simulated fault can justify.
 pub(super) fn check_error(status: &Status) {
     let is_wrong = matches!(status.code(), Code::Internal | Code::DataLoss | Code::Unimplemented);
     assert!(!is_wrong, "a call fails with an internal error: {status}");

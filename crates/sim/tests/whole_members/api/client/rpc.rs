@@ -5,9 +5,9 @@ pub(crate) struct Rpc {
     pub(super) name: &'static str,
     /// Its path at the JSON gateway, after `/v3/`.
     pub(super) route: &'static str,
-    /// Whether Go's client repeats it after any `Unavailable`.
+    /// Whether the Go client retries this method after any `Unavailable` error.
     pub(super) is_repeatable: bool,
-    /// Whether a healthy cluster must answer it soon.
+    /// Whether a healthy cluster must respond to this method promptly.
     pub(super) is_prompt: bool,
 }
 

@@ -1,4 +1,5 @@
-//! A user whose rights come and go. A call that begins and ends while they are revoked must not succeed.
+//! A user whose permissions are repeatedly revoked and granted. A call that starts and ends while they are revoked must
+//! not succeed.
 
 use std::rc::Rc;
 

@@ -194,7 +194,7 @@ fn any_range(world: &World, prefix: &str, rng: &mut Rng) -> pb::RangeRequest {
 pub(super) async fn range(client: &Client, request: &pb::RangeRequest) -> Result<(), Status> {
     let floor = client.world.history().seen;
     let mut request = request.clone();
-    // A sorted range takes another path.
+    // Also sort sometimes, because a sorted range takes a different code path.
     if floor % 5 == 0 {
         request.sort_order = SortOrder::Descend as i32;
         request.sort_target = SortTarget::Mod as i32;

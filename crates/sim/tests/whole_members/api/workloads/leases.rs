@@ -1,4 +1,4 @@
-//! Leases and their renewals. The history checks that no lease ends before a response has promised.
+//! Leases and their renewals. The history checks that no lease expires earlier than a response has promised.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -80,7 +80,7 @@ impl Keeper {
         }
     }
 
-    /// Ends when the lease is lost, which needs an excuse.
+    /// Waits until the lease is lost, and then checks that a fault justifies the loss.
     async fn check_survival(&self) {
         let Self { client, id, ttl, .. } = self;
         let world = &client.world;
@@ -88,7 +88,7 @@ impl Keeper {
         while world.history().leases[id].revoked.is_none() {
             sleep(RETRY).await;
         }
-        // A renewal may still be confirmed, or be told that the lease is gone.
+        // Give a pending renewal time to be confirmed, or to learn that the lease is gone.
         sleep(RETRY).await;
         let is_protected = world.settings.victim.is_some()
             && client.style == Style::Go
@@ -167,7 +167,7 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     session.close(rng).await;
 }
 
-/// Asks for a lease that was granted, and returns its keys.
+/// Calls LeaseTimeToLive for a lease that was granted, and returns the lease's keys.
 pub(super) async fn time_to_live(client: &Client, id: i64) -> Vec<bytes::Bytes> {
     let is_revoked = || client.world.history().leases[&id].revoked.is_some();
     let was_revoked = is_revoked();

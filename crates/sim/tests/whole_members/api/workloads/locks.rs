@@ -1,7 +1,8 @@
 //! Clients that compete for a lock or an election.
 //!
-//! A winner's key must have become the oldest of its name, and must stay until its client releases it or its lease ends.
-//! Together, these rule out two holders. The key of an abandoned call must go, except in the cases of decision 0160.
+//! A winner's key must have become the oldest under its name, and must exist until its client releases it or its lease
+//! ends. Together, these rules exclude two simultaneous holders. The key of an abandoned call must be deleted, except
+//! in the cases listed in decision 0160.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -38,13 +39,13 @@ struct Candidate {
     name: &'static str,
     lease: i64,
     key: Bytes,
-    /// The periods of Unlock calls without a response.
+    /// The start and end times of Unlock calls that got no response.
     lost_unlocks: Vec<Range<Instant>>,
     /// Whether an earlier call may still be running at some member.
     has_lost_call: bool,
 }
 
-/// A call that has not won.
+/// A call that ended without acquiring the lock.
 struct Loss {
     began: Instant,
     places: Vec<Place>,
@@ -120,7 +121,7 @@ impl Candidate {
         Ok(won)
     }
 
-    /// The revision since which no key of the name is older than `own`.
+    /// Returns the revision at which `own` became the oldest key under the name.
     fn turn_of(&self, history: &History, own: &KeyValue) -> Option<i64> {
         let queue = history.range(&Span::prefix(&format!("{}/", self.name)), own.create_revision);
         let mut older = queue.iter().filter(|kv| kv.create_revision < own.create_revision);
@@ -145,7 +146,7 @@ impl Candidate {
         assert!(is_excused, "a holder has lost its key: {:?}, revision {deleted}", won.key);
     }
 
-    /// An Unlock that is delayed before it reaches its member can release a later lock.
+    /// Whether an earlier Unlock may still be on its way to a member, where it could release a later lock.
     fn may_have_late_unlock(&self) -> bool {
         let delays = self.client.world.delays.borrow();
         self.lost_unlocks.iter().any(|call| {
@@ -181,7 +182,7 @@ impl Candidate {
         assert!(is_released, "a released key stays: {:?}", self.key);
     }
 
-    /// Waits until the key of a lost call is deleted, or until there is an excuse for it to stay.
+    /// Waits until the key of a failed call is deleted, or until a fault justifies leaving it.
     async fn expect_cleanup(&self, loss: &Loss) {
         let world = &self.client.world;
         let left_at = Instant::now();
@@ -211,7 +212,8 @@ impl Candidate {
         }
     }
 
-    /// The key of a lost call, if no other call uses it and its member has learnt of its creation in time.
+    /// Returns the key of a failed call, provided that no other call uses the key and the call's member applied its
+    /// creation in time.
     fn key_known_to_member(&self, loss: &Loss) -> Option<(KeyValue, Place)> {
         let history = self.client.world.history();
         let place = *loss.places.last()?;

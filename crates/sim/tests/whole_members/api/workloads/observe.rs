@@ -1,4 +1,5 @@
-//! An observer of the election. It must get only values that a leader has had, and must not stay with a former one.
+//! An observer of the election. It must receive only values that a leader has held, and must not get stuck on a former
+//! leader.
 
 use std::rc::Rc;
 use std::time::Duration;

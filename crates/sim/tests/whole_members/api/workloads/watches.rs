@@ -22,7 +22,7 @@ struct Watcher {
     wants_progress: bool,
     /// The first revision that the watcher has not seen, or 0 before a watch from the current revision is created.
     next: i64,
-    /// Whether the current stream has confirmed it.
+    /// Whether the current stream has confirmed the watcher's creation.
     is_created: bool,
 }
 
