@@ -1,4 +1,5 @@
-# Tests of alerts.yaml: `promtool test rules alerts.test.yaml`. Each asks for all alerts that fire at a moment.
+# Tests for alerts.yaml. Run them with `promtool test rules alerts.test.yaml`. Each test checks the full set of alerts
+# that are firing at a given time.
 rule_files: [alerts.yaml]
 evaluation_interval: 1m
 
@@ -10,13 +11,13 @@ tests:
       - {series: 'up{job="etcd", instance="b"}', values: 1x120}
       - {series: 'up{job="etcd", instance="c"}', values: 1x120}
       - {series: 'etcd_server_has_leader{job="etcd", instance="a"}', values: 1x120}
-      # The first leader of a member that has just started is a change too.
+      # The first leader that a member sees after startup also counts as a leader change.
       - {series: 'etcd_server_leader_changes_seen_total{job="etcd", instance="a"}', values: 1x60 2x60}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="a", le="0.064"}', values: 0+99x120}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="a", le="+Inf"}', values: 0+99x120}
       - {series: 'etcd_server_quota_backend_bytes{job="etcd", instance="a"}', values: 1000x120}
       - {series: 'etcd_mvcc_db_total_size_in_use_in_bytes{job="etcd", instance="a"}', values: 700x120}
-      # A file of etched may be larger than the quota.
+      # etched's database file may be larger than the quota.
       - {series: 'etcd_mvcc_db_total_size_in_bytes{job="etcd", instance="a"}', values: 1500x120}
       - {series: 'etched_disk_available_bytes{job="etcd", instance="a"}', values: 20e9x120}
       - {series: 'etched_certificate_expiry_timestamp_seconds{job="etcd", instance="a", port="client"}', values: 2592000x120}
@@ -28,7 +29,7 @@ tests:
           grpc_server_handled_total{job="etcd", instance="a", grpc_type="unary", grpc_service="etcdserverpb.KV",
           grpc_method="Put", grpc_code="Unavailable"}
         values: 0+6x120
-      # What a client did wrong, and a watch whose client has gone, are no failures.
+      # Client errors, and watches whose client has disconnected, do not count as failures.
       - series: >-
           grpc_server_handled_total{job="etcd", instance="a", grpc_type="unary", grpc_service="etcdserverpb.KV",
           grpc_method="Put", grpc_code="InvalidArgument"}
@@ -54,10 +55,10 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: etcd, instance: b}
             exp_annotations:
-              summary: Member b does not answer.
+              summary: Member b is unreachable.
               description: >-
-                A cluster of three works without it, but not without a second one. Start the member, or replace it if its
-                disk is lost.
+                A three-member cluster keeps working without this member, but loses quorum if another one fails. Start
+                the member, or replace it if its disk is lost.
               runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 14m, exp_samples: []}
@@ -262,7 +263,7 @@ tests:
         eval_time: 15m
         exp_samples: [{labels: '{alertname="EtcdCertificateRenewalRefused", instance="a"}', value: 1}]
 
-  # The time of these tests begins at 0, so a certificate that expires at 864000 has ten days left.
+  # The test clock starts at 0, so a certificate that expires at 864000 has ten days left.
   - name: certificates are about to expire, as etched and a probe of an etcd say
     interval: 1m
     input_series:
@@ -277,7 +278,7 @@ tests:
           - {labels: '{alertname="EtcdCertificateExpires", instance="a"}', value: 1}
           - {labels: '{alertname="EtcdCertificateExpires", instance="b"}', value: 1}
 
-  # The time of these tests begins at 0. One backup stores everything, and the other one ends after ten minutes.
+  # The test clock starts at 0. One backup stays up to date, and the other stops after ten minutes.
   - name: a backup has ended
     interval: 1m
     input_series:
@@ -289,7 +290,7 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{alertname="EtcdBackupBehind", job="ended"}', value: 1}]
 
-  # One backup has ended for good, and the other one returns after 25 hours.
+  # One backup stops permanently, and the other resumes after 25 hours.
   - name: a backup has ended more than a day ago
     interval: 1m
     input_series:

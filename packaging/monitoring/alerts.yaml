@@ -1,17 +1,18 @@
-# Alert rules for clusters of etched and of etcd. docs/OPERATIONS.md#alerts says how to use them.
+# Prometheus alerting rules for etched and etcd clusters. For setup instructions, see docs/OPERATIONS.md#alerts.
 #
-# severity: critical  the store does not work, or will soon stop: wake somebody
-#           warning   look at it during the day
+# severity: critical  The cluster is down or soon will be. Page someone.
+#           warning   Investigate during working hours.
 #
-# The rules expect a job of its own for each cluster, with "etcd" or "etched" in its name. The annotation `runbook` names
-# a section of a page in the repository of etched.
+# The rules expect one Prometheus job per cluster, with "etcd" or "etched" in its name. Each `runbook` annotation refers
+# to a section of the manual in the etched repository.
 groups:
   - name: etcd
     rules:
-      # Does it serve?
+      # Availability.
       - alert: EtcdDown
-        # A pod that was never started has no `up`, but the others know its member. Both counts include learners, so a
-        # leader that commits entries overrules them.
+        # A pod that never started has no `up` series, so the rule also counts the members that its peers report. Both
+        # counts include learners, which do not affect quorum, so the alert is suppressed while a leader is committing
+        # entries.
         expr: >-
           (avg by (cluster, namespace, job) (up{job=~".*(etcd|etched).*"}) <= 0.5
           or 2 * count by (cluster, namespace, job) (up{job=~".*(etcd|etched).*"} == 1)
@@ -21,8 +22,9 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Half of the members of {{ $labels.job }} or more do not answer.
-          description: Clients cannot write. Start the members that have stopped; the end of their log says why they did.
+          summary: At least half of the members of {{ $labels.job }} are unreachable.
+          description: >-
+            Clients cannot write. Start the stopped members. The end of each member's log shows why it stopped.
           runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
 
       - alert: EtcdMemberDown
@@ -30,10 +32,10 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Member {{ $labels.instance }} does not answer.
+          summary: Member {{ $labels.instance }} is unreachable.
           description: >-
-            A cluster of three works without it, but not without a second one. Start the member, or replace it if its disk is
-            lost.
+            A three-member cluster keeps working without this member, but loses quorum if another one fails. Start the
+            member, or replace it if its disk is lost.
           runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
 
       - alert: EtcdMemberNotServing
@@ -41,18 +43,18 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Member {{ $labels.instance }} runs, but does not serve.
-          description: The labels of etched_member_state give the reason, and the member's log says what to do.
+          summary: Member {{ $labels.instance }} is running, but is not in the serving state.
+          description: Check the labels of etched_member_state for the reason, and the member's log for what to do.
           runbook: docs/TROUBLESHOOTING.md#the-state-of-a-member
 
-      # Clients notice nothing of a broken link between two followers, until the leader fails.
+      # A broken link between two followers does not affect clients until the leader fails.
       - alert: EtcdLinkBroken
         expr: max without (cause) (etched_peer_stream_failed) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: Member {{ $labels.instance }} cannot connect to member {{ $labels.peer }}.
-          description: The next election may fail. `etchedutl status` names the cause.
+          description: The next leader election may fail. Run `etchedutl status` to find the cause.
           runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
 
       - alert: EtcdPacketLoss
@@ -60,8 +62,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Packets from member {{ $labels.instance }} to member {{ $labels.peer }} get lost.
-          description: Calls wait while TCP repeats {{ $value | humanizePercentage }} of the segments.
+          summary: The link from member {{ $labels.instance }} to member {{ $labels.peer }} is losing packets.
+          description: TCP is retransmitting {{ $value | humanizePercentage }} of the segments, which delays requests.
           runbook: docs/TROUBLESHOOTING.md#a-link-loses-packets
 
       - alert: EtcdMemberMissing
@@ -71,10 +73,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Prometheus does not see all members of {{ $labels.job }}.
+          summary: Prometheus is not scraping all members of {{ $labels.job }}.
           description: >-
-            A member has not started, for example because its pod waits for a node, or it is missing among the targets of the
-            job.
+            Either a member has not started, for example because its pod is waiting to be scheduled, or the member is
+            missing from the job's scrape targets.
           runbook: docs/TROUBLESHOOTING.md#a-member-does-not-answer
 
       - alert: EtcdNotWatched
@@ -82,8 +84,9 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Prometheus does not know any member of etcd.
-          description: Check the name and the targets of the job. Without it, nobody is told when a member stops.
+          summary: Prometheus has no scrape targets for etcd or etched.
+          description: >-
+            Check the job's name and targets. Until the members are scraped, no alert fires when one of them stops.
           runbook: docs/OPERATIONS.md#alerts
 
       - alert: EtcdNoLeader
@@ -91,21 +94,24 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Member {{ $labels.instance }} knows no leader.
+          summary: Member {{ $labels.instance }} is running without a leader.
           description: >-
-            The member takes no writes. If all members say so, most members have stopped or cannot reach each other. If only
-            this one does, check its network.
+            The member cannot accept writes. If this alert fires for every member, a majority of the members are down or
+            cannot reach each other. If it fires only for this member, check its network.
           runbook: docs/TROUBLESHOOTING.md#there-is-no-leader
 
       - alert: EtcdLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[1h]) > 4
         labels: {severity: warning}
         annotations:
-          summary: Member {{ $labels.instance }} saw {{ $value | printf "%.0f" }} changes of the leader in an hour.
-          description: Each change stops the writes for about a second. The usual reason is a slow disk or a slow network.
+          summary: >-
+            The leader changed {{ $value | printf "%.0f" }} times in the last hour, as seen by member
+            {{ $labels.instance }}.
+          description: Each leader change pauses writes for about a second. The usual cause is a slow disk or network.
           runbook: docs/TROUBLESHOOTING.md#there-is-no-leader
 
-      # Watches and other streams also end with an error when a client goes away, so only single requests count.
+      # Only unary requests are counted, because watches and other streams also end with an error when a client
+      # disconnects.
       - alert: EtcdRequestsFail
         expr: >-
           sum without (grpc_code, grpc_method, grpc_service) (rate(grpc_server_handled_total{grpc_type="unary",
@@ -115,20 +121,22 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail."
-          description: The member is overloaded, or it cannot reach the others. Its log names the slow requests and the reason.
+          summary: Member {{ $labels.instance }} is returning errors for {{ $value | humanizePercentage }} of requests.
+          description: >-
+            The member is overloaded or cannot reach its peers. Check its log for slow requests and their cause.
           runbook: docs/OPERATIONS.md#monitoring
 
-      # How long does a write take?
+      # Write latency.
       - alert: EtcdSlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: One of a hundred syncs takes {{ $value | humanizeDuration }} or more on the disk of {{ $labels.instance }}.
+          summary: >-
+            WAL fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }} at the 99th percentile.
           description: >-
-            Each write waits for the disk. Look for other programs that use the same disk, or move the write-ahead log to a
-            faster one.
+            Every write waits for an fsync of the write-ahead log (WAL). Look for other processes that use the same
+            disk, or move the WAL to a faster disk.
           runbook: docs/TROUBLESHOOTING.md#the-disk-is-slow
 
       - alert: EtcdMemberStarved
@@ -136,14 +144,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The timers of {{ $labels.instance }} fire {{ $value | humanizeDuration }} late.
+          summary: Timers on {{ $labels.instance }} are firing {{ $value | humanizeDuration }} late.
           description: >-
-            The member gets too little CPU time, so its clients wait. On its machine, look for a CPU limit, other busy
-            programs and swapping.
+            The member is not getting enough CPU time, which delays client requests. Check its host for CPU limits,
+            other busy processes and swapping.
           runbook: docs/FAILOVER.md#slow-networks-and-slow-disks
 
-      # How full is it? etcd compares the size of its whole file with the quota; etched, which has no go_info, only its
-      # data. For etched 0.1.1 and older, the bytes in use come nearest to that.
+      # Capacity. etcd counts its entire database file against the quota, whereas etched counts only the data. The rule
+      # recognises etcd by go_info, which etched does not export. For etched 0.1.1 and earlier, the size in use is the
+      # closest approximation.
       - alert: EtcdSpaceLow
         expr: >-
           (etched_quota_used_bytes or (etcd_mvcc_db_total_size_in_bytes and on (job, instance) go_info)
@@ -152,10 +161,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The store of {{ $labels.instance }} has reached {{ $value | humanizePercentage }} of its quota.
+          summary: The database on {{ $labels.instance }} has reached {{ $value | humanizePercentage }} of its quota.
           description: >-
-            At 100 % the cluster refuses writes. Compact old revisions, find the client that fills the store, or raise the
-            quota.
+            At 100%, the cluster rejects writes. Compact old revisions, find the client that is filling the database, or
+            raise the quota.
           runbook: docs/TROUBLESHOOTING.md#nospace
 
       - alert: EtcdSpaceFillsUp
@@ -166,24 +175,28 @@ groups:
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: The store of {{ $labels.instance }} will reach its quota within four hours.
-          description: Then the cluster refuses writes. Find the client that fills the store, and stop it.
+          summary: The database on {{ $labels.instance }} is projected to reach its quota within four hours.
+          description: >-
+            Once the quota is reached, the cluster rejects writes. Find and stop the client that is filling the
+            database.
           runbook: docs/TROUBLESHOOTING.md#nospace
 
-      # The gauge of alarms is no help: in etcd it is gone after a restart, and can stay when the alarm is cleared.
+      # The rule does not use the alarm gauge, because in etcd that gauge disappears after a restart, and can remain set
+      # after the alarm is cleared.
       - alert: EtcdNoSpace
         expr: >-
           sum without (grpc_method) (increase(grpc_server_handled_total{grpc_service="etcdserverpb.KV",
           grpc_code="ResourceExhausted"}[2m])) > 0
-        # A single request that is too large has the same code.
+        # A single oversized request returns the same code, and should not fire the alert.
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Member {{ $labels.instance }} refuses writes.
+          summary: Member {{ $labels.instance }} is rejecting writes.
           description: >-
-            Most likely the alarm NOSPACE is on: see `etcdctl --endpoints=MEMBER_URL alarm list`. Make space. etched then ends
-            the alarm; etcd needs `etcdctl --endpoints=MEMBER_URL alarm disarm`.
-            Without an alarm, the member has too many requests.
+            The NOSPACE alarm is probably active. Check with `etcdctl --endpoints=MEMBER_URL alarm list`, and free some
+            space. etched then clears the alarm automatically; on etcd, run
+            `etcdctl --endpoints=MEMBER_URL alarm disarm`. If no alarm is active, the member is receiving too many
+            requests.
           runbook: docs/TROUBLESHOOTING.md#nospace
 
       - alert: EtcdDiskFull
@@ -191,12 +204,13 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Only {{ $value | humanize1024 }}B are free on the disk of {{ $labels.instance }}.
-          description: A member with a full disk stops serving. Make space, or enlarge the volume.
+          summary: The disk on {{ $labels.instance }} has only {{ $value | humanize1024 }}B of free space.
+          description: A member stops serving when its disk is full. Free some space, or expand the volume.
           runbook: docs/TROUBLESHOOTING.md#the-disk-is-full
 
-      # `etchedutl backup run` reports this time. It stands still if the backup has ended. After a day without any report,
-      # the alert continues from its own start, until the backup reports again. Silence it if the backup was ended on purpose.
+      # `etchedutl backup run` exports this timestamp, which stops advancing when the backup stops. After a day without
+      # samples, the rule falls back to the alert's own start time, so the alert keeps firing until the backup reports
+      # again. Silence the alert if you stopped the backup deliberately.
       - alert: EtcdBackupBehind
         expr: >-
           time() - (
@@ -206,28 +220,33 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The last {{ $value | humanizeDuration }} are missing from the backup of etcd.
-          description: If the store were lost now, these changes would be lost too. The log of the backup says why it waits.
+          summary: The etcd backup is {{ $value | humanizeDuration }} behind.
+          description: >-
+            If the cluster's data were lost now, changes made during this period could not be restored. Check the
+            backup's log to see what it is waiting for.
           runbook: docs/BACKUP.md#operation
 
-      # Is the data right, and for how long do members trust each other?
+      # Data integrity and certificates.
       - alert: EtcdCorrupt
         expr: sum without (grpc_method, grpc_service, grpc_type) (increase(grpc_server_handled_total{grpc_code="DataLoss"}[10m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: Member {{ $labels.instance }} refuses requests because data is damaged.
-          description: The members do not have the same data, or a disk returns wrong bytes. Stop the writers first.
+          summary: Member {{ $labels.instance }} is rejecting requests because of data corruption.
+          description: >-
+            Either the members hold different data, or a disk is returning corrupt data. First stop the clients that
+            write to the cluster.
           runbook: docs/TROUBLESHOOTING.md#corrupt
 
       - alert: EtcdMemberRepaired
         expr: etched_repair_in_progress == 1 or time() - (etched_last_repair_timestamp_seconds > 0) < 3600
         labels: {severity: warning}
         annotations:
-          summary: Member {{ $labels.instance }} was damaged, and repairs itself or has done so.
-          description: Its log names the damage. Check its disk and its memory.
+          summary: Member {{ $labels.instance }} was damaged, and an automatic repair is in progress or has finished.
+          description: The member's log describes the damage. Check the host's disk and memory.
           runbook: docs/REPAIR.md#after-a-repair
 
-      # etcd does not tell this itself: a probe of the blackbox exporter does, in a job with the name of the cluster.
+      # etcd does not export certificate expiry. Probe etcd members with the blackbox exporter, in a job named after the
+      # cluster.
       - alert: EtcdCertificateExpires
         expr: >-
           (etched_certificate_expiry_timestamp_seconds or probe_ssl_earliest_cert_expiry{job=~".*(etcd|etched).*"}) - time()
@@ -236,9 +255,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            A certificate {{ with $labels.name }}of {{ $labels.kind }} {{ . }} {{ end }}at {{ $labels.instance }} expires in
-            {{ $value | humanizeDuration }}.
-          description: Then clients or other members cannot connect. Replace the file; a restart is not needed.
+            A certificate {{ with $labels.name }}for {{ $labels.kind }} {{ . }} {{ end }}on {{ $labels.instance }}
+            expires in {{ $value | humanizeDuration }}.
+          description: >-
+            Once the certificate expires, clients or peers cannot connect. Replace the certificate file. No restart is
+            needed.
           runbook: docs/OPERATIONS.md#tls
 
       - alert: EtcdCertificateRenewalRefused
@@ -246,6 +267,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Member {{ $labels.instance }} refuses a changed TLS file of its {{ $labels.port }} port.
-          description: It still uses the former contents, and its log says why. Correct the file before the member restarts.
+          summary: Member {{ $labels.instance }} could not reload a changed TLS file for its {{ $labels.port }} port.
+          description: >-
+            The member is still using the file's previous contents. Check its log for the reason, and correct the file
+            before the member restarts.
           runbook: docs/OPERATIONS.md#tls
