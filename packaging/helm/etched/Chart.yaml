@@ -1,8 +1,8 @@
 apiVersion: v2
 name: etched
-description: A key-value store with the API of etcd, for applications in Kubernetes
+description: An etcd-compatible key-value store for applications that run in Kubernetes
 type: application
-# The version of etched, and the tag of the image if the values name none.
+# The etched version, which is also the default image tag.
 version: 0.1.3
-# The etcd that etched speaks as.
+# The etcd version that etched reports.
 appVersion: 3.7.5

@@ -1,11 +1,11 @@
-# Values for Bitnami's chart on volumes with data of etched. README.md in this folder has the steps.
+# Values for running Bitnami's chart on volumes that hold etched data. See README.md in this directory for the steps.
 
 removeMemberOnContainerTermination: false
-# While no quorum answers, this feature would replace the data by an old snapshot.
+# Disaster recovery would replace the data with an old snapshot whenever no quorum is reachable.
 disasterRecovery: {enabled: false}
 initContainers:
   - name: back-to-etcd
-    # Name your image of etched here, and the release of etcd in Bitnami's image after --to.
+    # Set your etched image here, and set --to to the etcd release in Bitnami's image.
     image: example.com/etched
     command: [etchedutl, migrate, --to=etcd-3.5, --in-place, --data-dir=/bitnami/etcd/data]
     securityContext:

@@ -1,8 +1,8 @@
-# Values for this chart on the volumes of Bitnami's chart. README.md in this folder has the steps.
+# Values for running this chart on volumes from Bitnami's chart. See README.md in this directory for the steps.
 
 fromBitnami: true
 holdClusterVersion: true
-# A pod that finds no data must not make an empty store.
+# A pod that finds no data must not bootstrap an empty cluster.
 initialClusterState: existing
 # Bitnami's chart keeps all history by default.
 autoCompactionRetention: "0"
@@ -10,5 +10,5 @@ autoCompactionRetention: "0"
 podSecurityContext: {runAsUser: 1001, runAsGroup: 1001, fsGroup: 1001}
 # Bitnami's pods may share a node, and their volumes may be bound to it.
 topologySpread: {kubernetes.io/hostname: ScheduleAnyway}
-# On the way back, Bitnami's StatefulSet and services choose the pods by this label too.
+# After a rollback, Bitnami's StatefulSet and Services also select pods by this label.
 podLabels: {app.kubernetes.io/component: etcd}

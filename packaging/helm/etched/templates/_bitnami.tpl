@@ -1,7 +1,8 @@
 {{/*
-Stops Helm before a move from Bitnami's chart would lose members, data or settings. bitnami/README.md has the steps.
+Fails if a migration from Bitnami's chart would lose members, data or settings. See bitnami/README.md for the steps.
 
-The running pods count, and not their StatefulSet: a pod keeps its hook until it is replaced.
+The checks inspect the running pods instead of their StatefulSet, because a pod keeps its preStop hook until it is
+replaced.
 */}}
 {{- define "etched.checkBitnami" -}}
 {{- $full := include "etched.fullname" . -}}
@@ -25,7 +26,7 @@ The running pods count, and not their StatefulSet: a pod keeps its hook until it
 {{- end -}}
 {{- end -}}
 {{- end -}}
-{{- /* The list of claims is missing only if Helm cannot ask Kubernetes. */ -}}
+{{- /* Listing the claims returns nothing only if Helm cannot query Kubernetes. */ -}}
 {{- if and .Values.fromBitnami (not (include "etched.found" . | fromYaml).members) (lookup "v1" "PersistentVolumeClaim" $namespace "") -}}
 {{- range until $count -}}
 {{- if not (and $.Values.persistence.enabled (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $full .))) -}}
@@ -49,7 +50,7 @@ The running pods count, and not their StatefulSet: a pod keeps its hook until it
 {{- end -}}
 {{- end -}}
 
-{{/* Stops Helm before it would change the address of the service, open it to more clients, or delete snapshots. */}}
+{{/* Fails if the upgrade would change the Service's address, expose it to more clients, or delete snapshots. */}}
 {{- define "etched.checkBitnamiObjects" -}}
 {{- $full := include "etched.fullname" . -}}
 {{- $own := .Values.service -}}
@@ -77,14 +78,17 @@ The running pods count, and not their StatefulSet: a pod keeps its hook until it
 {{- end -}}
 {{- end -}}
 
-{{/* The key for JWT that Bitnami's chart has made, in base64. Empty if there is none. */}}
+{{/* The base64-encoded JWT signing key that Bitnami's chart generated, or empty if there is none. */}}
 {{- define "etched.bitnamiKey" -}}
 {{- if .Values.fromBitnami -}}
 {{- lookup "v1" "Secret" .Release.Namespace (printf "%s-jwt-token" (include "etched.fullname" .)) | dig "data" "jwt-token.pem" "" -}}
 {{- end -}}
 {{- end -}}
 
-{{/* Compares the values with a pod of Bitnami's chart: a list of the root context, the pod's name and its container. */}}
+{{/*
+Checks the values against a pod from Bitnami's chart. Takes a list of the root context, the pod's name and its
+container.
+*/}}
 {{- define "etched.checkBitnamiPod" -}}
 {{- $root := index . 0 -}}
 {{- $pod := index . 1 -}}
@@ -124,7 +128,7 @@ The running pods count, and not their StatefulSet: a pod keeps its hook until it
 {{- if and (hasPrefix "jwt" $token) (ne $token (get $new "ETCD_AUTH_TOKEN")) -}}
 {{- printf "extraEnvVars: %s needs ETCD_AUTH_TOKEN=%s, or members would refuse each other's tokens. A key in your own secret also needs extraVolumes and extraVolumeMounts." $pod $token | fail -}}
 {{- end -}}
-{{- /* Only Bitnami's scripts read these variables, or the store works without them. */ -}}
+{{- /* These variables can be dropped: either only Bitnami's scripts read them, or the cluster works without them. */ -}}
 {{- $needless := "^ETCD_(ON_K8S|START_FROM_SNAPSHOT|INIT_SNAPSHOT.*|DISASTER_RECOVERY|DISABLE_.*|CLUSTER_DOMAIN|LOG_LEVEL|AUTH_TOKEN|AUTO_TLS|ROOT_PASSWORD.*)$" -}}
 {{- range $name, $_ := $old -}}
 {{- if and (hasPrefix "ETCD_" $name) (not (hasKey $new $name)) (not (regexMatch $needless $name)) -}}

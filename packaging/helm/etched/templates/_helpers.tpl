@@ -1,4 +1,6 @@
-{{/* The name of all objects. 52 characters leave room for what Kubernetes appends to the names of pods. */}}
+{{/*
+The base name of all objects. The 52-character limit leaves room for the suffixes that Kubernetes adds to pod names.
+*/}}
 {{- define "etched.fullname" -}}
 {{- $name := .Values.nameOverride | default .Chart.Name -}}
 {{- $full := contains $name .Release.Name | ternary .Release.Name (printf "%s-%s" .Release.Name $name) -}}
@@ -10,28 +12,31 @@ app.kubernetes.io/name: {{ .Values.nameOverride | default .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
-{{/* The backup. The services of the store must not choose its pod, nor the command that deletes the store its volume. */}}
+{{/*
+Selector labels for the backup. They differ from the members' labels, so that the cluster's Services do not select the
+backup pod, and the command that deletes the cluster's data does not delete the backup volume.
+*/}}
 {{- define "etched.backupSelector" -}}
 app.kubernetes.io/name: {{ .Values.nameOverride | default .Chart.Name }}-backup
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
-{{/* The pods of a restore. The services of the store must not choose them either. */}}
+{{/* Selector labels for the restore pods, which the cluster's Services must not select either. */}}
 {{- define "etched.restoreSelector" -}}
 app.kubernetes.io/name: {{ .Values.nameOverride | default .Chart.Name }}-restore
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
 {{/*
-The labels and annotations of an object, from a dict:
+Renders an object's labels and annotations. Takes a dict:
 
   root:                the root context
-  selector:            the template with the labels that say whose object it is; by default those of the store
-  labels, annotations: the object's own, which replace the common ones
-  pod:                 true for a pod. It does not name the chart's version, so that a new version alone restarts no member
+  selector:            the name of the template that renders the selector labels; defaults to the members' labels
+  labels, annotations: entries for this object, which override the common ones
+  pod:                 true for a pod. Pods omit the chart version, so that a new version alone does not restart them
 
-Templates read all values that the first release lacked as if they could be missing: `helm upgrade --reuse-values` does
-not add the defaults of a newer chart.
+Templates must treat every value added since the first release as optional, because `helm upgrade --reuse-values` does
+not add a newer chart's defaults.
 */}}
 {{- define "etched.metadata" -}}
 {{- $values := .root.Values -}}
@@ -51,21 +56,24 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- end -}}
 
-{{/* The annotations by which Prometheus finds the metrics at this port. */}}
+{{/* The annotations that tell Prometheus to scrape the given port. */}}
 {{- define "etched.scrape" -}}
 prometheus.io/scrape: "true"
 prometheus.io/port: {{ quote . }}
 prometheus.io/path: /metrics
 {{- end -}}
 
-{{/* The service account of the pods; empty for the default one of the namespace. */}}
+{{/* The pods' ServiceAccount name, or empty for the namespace's default account. */}}
 {{- define "etched.serviceAccount" -}}
 {{- with .Values.serviceAccount -}}
 {{ .name | default (.create | default false | ternary (include "etched.fullname" $) "") }}
 {{- end -}}
 {{- end -}}
 
-{{/* What all pods have in their `spec`: a list of the root context and of the pod's own service account, or "". */}}
+{{/*
+The `spec` fields that all pods share. Takes a list of the root context and the pod's own ServiceAccount name, or "" if
+it has none.
+*/}}
 {{- define "etched.pod" -}}
 {{- $root := index . 0 -}}
 {{- $values := $root.Values -}}
@@ -73,7 +81,7 @@ automountServiceAccountToken: {{ ($values.serviceAccount | default dict).automou
 {{- with index . 1 | default (include "etched.serviceAccount" $root) }}
 serviceAccountName: {{ . | quote }}
 {{- end }}
-# Otherwise each service called etcd... adds variables that the server takes for settings.
+# Otherwise every Service whose name starts with "etcd" injects environment variables that the server reads as settings.
 enableServiceLinks: false
 securityContext: {{- toYaml $values.podSecurityContext | nindent 2 }}
 {{- with $values.image.pullSecrets }}
@@ -87,7 +95,10 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
-{{/* Where pods with the volume of a member may run: a list of the root context and of the labels of these pods. */}}
+{{/*
+Scheduling constraints for pods that mount a member's volume. Takes a list of the root context and the labels of those
+pods.
+*/}}
 {{- define "etched.placement" -}}
 {{- $values := (index . 0).Values -}}
 {{- $labels := index . 1 -}}
@@ -96,7 +107,8 @@ topologySpreadConstraints:
   - topologyKey: {{ $key }}
     maxSkew: 1
     whenUnsatisfiable: {{ $otherwise }}
-    # Otherwise a control-plane node counts as one without a member, and no other node may get a second member.
+    # Otherwise a tainted control-plane node counts as a node with no members, which prevents every other node from
+    # running a second member.
     nodeTaintsPolicy: Honor
     labelSelector:
       matchLabels: {{- $labels | nindent 8 }}
@@ -109,7 +121,7 @@ priorityClassName: {{ . }}
 {{- end }}
 {{- end -}}
 
-{{/* The `spec` of the volume claim of a member. */}}
+{{/* The `spec` of a member's PersistentVolumeClaim. */}}
 {{- define "etched.claim" -}}
 accessModes: [ReadWriteOnce]
 {{- with .Values.persistence.storageClass }}
@@ -119,7 +131,7 @@ resources:
   requests: {storage: {{ .Values.persistence.size }}}
 {{- end -}}
 
-{{/* The domain of the members' own names. */}}
+{{/* The DNS domain of the individual members. */}}
 {{- define "etched.domain" -}}
 {{ include "etched.fullname" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
@@ -132,7 +144,10 @@ resources:
 {{- with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default (include "etched.defaultTag" .) }}{{ end -}}
 {{- end -}}
 
-{{/* A store whose image is tagged with a version of etcd keeps its tag: the registry may have no other one. NOTES.txt warns. */}}
+{{/*
+If the existing StatefulSet uses an etcd version as its image tag, keep that tag, because the registry may have no
+other. NOTES.txt prints a warning in this case.
+*/}}
 {{- define "etched.defaultTag" -}}
 {{- $tag := .Chart.Version -}}
 {{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "etched.fullname" .) -}}
@@ -142,16 +157,17 @@ resources:
 {{ $tag }}
 {{- end -}}
 
-{{/* The secret that a pod needs to join the cluster by itself. */}}
+{{/* The name of the Secret that a pod needs to join the cluster automatically. */}}
 {{- define "etched.joinSecret" -}}
 {{ (.Values.auth.join | default dict).existingSecret | default (printf "%s-join" (include "etched.fullname" .)) }}
 {{- end -}}
 
 {{/*
-Where the members get that secret: "given", "chart", "password" or "none".
+The source of the join secret: "given", "chart", "password" or "none".
 
-`helm template` cannot look up the chart's secret, so a random one would differ each time. Only there, even a list of
-secrets is an empty dict. The members then use the password of root, or no secret if they need none.
+`helm template` cannot look up the chart's Secret, so a random value would change at every render. This case is detected
+by listing Secrets, which returns an empty dict only under `helm template`. The members then use the root password, or
+no secret if they do not need one.
 */}}
 {{- define "etched.joinSource" -}}
 {{- $rbac := .Values.auth.rbac -}}
@@ -171,7 +187,7 @@ chart
 {{- end -}}
 {{- end -}}
 
-{{/* The secret with the password of root. */}}
+{{/* The name of the Secret that holds the root password. */}}
 {{- define "etched.passwordSecret" -}}
 {{ .Values.auth.rbac.existingSecret | default (include "etched.fullname" .) }}
 {{- end -}}
@@ -180,14 +196,14 @@ chart
 {{ empty .Values.auth.rbac.existingSecret | ternary "etcd-root-password" .Values.auth.rbac.existingSecretPasswordKey }}
 {{- end -}}
 
-{{/* The secret with the certificate for one side: a list of the root context and "client" or "peer". */}}
+{{/* The name of the Secret that holds a certificate. Takes a list of the root context and "client" or "peer". */}}
 {{- define "etched.certificateSecret" -}}
 {{- $root := index . 0 -}}
 {{- $side := index . 1 -}}
 {{ (index $root.Values.auth $side).existingSecret | default (printf "%s-%s-tls" (include "etched.fullname" $root) $side) }}
 {{- end -}}
 
-{{/* The variables of the server, without `extraEnvVars`. */}}
+{{/* The server's environment variables, excluding `extraEnvVars`. */}}
 {{- define "etched.environment" -}}
 {{- $domain := include "etched.domain" . -}}
 {{- $client := .Values.auth.client.secureTransport | ternary "https" "http" -}}
@@ -218,7 +234,7 @@ chart
 - name: ETCHED_FEATURE_GATES
   value: {{ join "," . }}
 {{- end }}
-{{- /* Also without `autoJoin`, because `extraArgs` can set the gate. */}}
+{{- /* Set the secret even if `autoJoin` is off, because `extraArgs` can enable the feature gate. */}}
 {{- $source := include "etched.joinSource" . }}
 {{- if eq $source "password" }}
 - name: ETCHED_JOIN_SECRET
@@ -230,7 +246,7 @@ chart
 - name: ETCD_AUTO_COMPACTION_MODE
   value: {{ .Values.autoCompactionMode }}
 - name: ETCD_AUTO_COMPACTION_RETENTION
-  {{- /* Helm would write a large number from a file with an exponent. */}}
+  {{- /* Without int64, Helm renders a large number from a values file in scientific notation. */}}
   value: {{ kindIs "string" .Values.autoCompactionRetention | ternary .Values.autoCompactionRetention (int64 .Values.autoCompactionRetention) | quote }}
 {{- if .Values.auth.client.secureTransport }}
 - name: ETCD_CERT_FILE

@@ -1,14 +1,14 @@
 {{/*
-The name of the ConfigMap with the members. `nameOverride` does not change it: otherwise a store with another name would
-replace this one unnoticed.
+The name of the ConfigMap that records the members. It does not depend on `nameOverride`, because a renamed cluster
+would otherwise replace the existing one undetected.
 */}}
 {{- define "etched.record" -}}
 {{ .Release.Name }}-{{ lower .Chart.Name }}-members
 {{- end -}}
 
 {{/*
-The members as the server takes them: `store-etcd-0=http://store-etcd-0.store-etcd-headless...:2380,...`. They keep these
-names and URLs for life.
+The initial cluster in the format that the server expects:
+`store-etcd-0=http://store-etcd-0.store-etcd-headless...:2380,...`. Member names and URLs never change.
 */}}
 {{- define "etched.initialCluster" -}}
 {{- $full := include "etched.fullname" . -}}
@@ -22,16 +22,16 @@ names and URLs for life.
 {{- end -}}
 
 {{/*
-What Kubernetes has of this store, as YAML:
+The current state of this cluster in Kubernetes, as YAML:
 
-  members:   what the last release wrote into the ConfigMap; empty if there is no ConfigMap, or no volume to go with it
+  members:   the members that the last release recorded in the ConfigMap; empty if the ConfigMap or all volumes are gone
   ready:     for each member, whether its pod is ready
-  serves:    whether a pod is ready
-  joins:     whether a member without data has to join the others
+  serves:    whether at least one pod is ready
+  joins:     whether a member without data must join the existing cluster
   restored:  the `restore.name` with which the members were last started
-  restoring: the name of a restore that is in its first step
+  restoring: the name of the restore that is in its first step, if any
 
-All is empty if Helm cannot ask Kubernetes.
+All fields are empty if Helm cannot query Kubernetes.
 */}}
 {{- define "etched.found" -}}
 {{- $namespace := .Release.Namespace -}}
@@ -55,13 +55,16 @@ All is empty if Helm cannot ask Kubernetes.
 {{- $volume | ternary $found (dict "members" list "restored" "") | toYaml -}}
 {{- end -}}
 
-{{/* `existing` once a member has been ready, or after a restore: a member without data must not make a cluster of its own. */}}
+{{/*
+The initial cluster state. It is `existing` once a member has been ready, or after a restore, so that a member without
+data cannot bootstrap a separate cluster.
+*/}}
 {{- define "etched.clusterState" -}}
 {{- $found := include "etched.found" . | fromYaml -}}
 {{- .Values.initialClusterState | default (or $found.joins (include "etched.restoreName" .) | empty | not | ternary "existing" "new") -}}
 {{- end -}}
 
-{{/* Stops Helm before a change that would take the quorum, or leave the data behind. */}}
+{{/* Fails if a change would lose quorum or abandon the existing data. */}}
 {{- define "etched.checkChange" -}}
 {{- $full := include "etched.fullname" . -}}
 {{- $found := include "etched.found" . | fromYaml -}}
@@ -78,7 +81,7 @@ All is empty if Helm cannot ask Kubernetes.
 {{- if and (gt $new (add1 $old)) (eq (toString .Values.autoJoin) "false") -}}
 {{- printf "replicaCount: add one member after the other. The next number is %d. \"Scale\" in the README of the chart has the commands." (add1 $old) | fail -}}
 {{- end -}}
-{{/* Kubernetes before 1.37 restarts the pod with the highest number first, even if another one is not ready. */}}
+{{/* Kubernetes before 1.37 restarts the pod with the highest ordinal first, even if another pod is not ready. */}}
 {{- $missing := "" -}}
 {{- /* A restore stops all members anyway. */ -}}
 {{- range $number, $ready := include "etched.restoring" . | empty | ternary $found.ready list -}}
@@ -94,7 +97,7 @@ All is empty if Helm cannot ask Kubernetes.
 {{- end -}}
 {{- end -}}
 
-{{/* Stops Helm if a value has no effect without another one, or cannot work with it. */}}
+{{/* Fails if a value requires another value that is not set, or conflicts with another value. */}}
 {{- define "etched.checkValues" -}}
 {{- range $side := list "client" "peer" -}}
 {{- $own := index $.Values.auth $side -}}

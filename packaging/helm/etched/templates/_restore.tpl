@@ -1,10 +1,10 @@
 {{/*
-A restore of the whole store has two steps:
+Restoring the whole cluster takes two steps:
 
-  restore.run=true   the members and the backup stop; for each member, a Job writes a new data directory on its volume
-  restore.run=false  the members start on the new directories
+  restore.run=true   stops the members and the backup; a Job writes a new data directory to each member's volume
+  restore.run=false  starts the members with the new directories
 
-The directory and the token of the cluster contain `restore.name`. The old directories stay as they are.
+The data directory name and the cluster token both include `restore.name`. The old directories are left untouched.
 */}}
 
 {{- define "etched.restoreName" -}}
@@ -20,22 +20,25 @@ The directory and the token of the cluster contain `restore.name`. The old direc
 /var/lib/etcd/data{{ with include "etched.restoreName" . }}-{{ . }}{{ end }}
 {{- end -}}
 
-{{/* With another token, the restored cluster has another ID. So no member with old data can connect to it. */}}
+{{/* A new token gives the restored cluster a new ID, so members with old data cannot connect to it. */}}
 {{- define "etched.token" -}}
 {{ .Release.Namespace }}/{{ include "etched.fullname" . }}{{ with include "etched.restoreName" . }}/{{ . }}{{ end }}
 {{- end -}}
 
-{{/* The Job for one member: a list of the root context and the member's number. Its name has at most 63 characters. */}}
+{{/*
+The name of one member's restore Job, at most 63 characters long. Takes a list of the root context and the member's
+ordinal.
+*/}}
 {{- define "etched.restoreJob" -}}
 {{- $root := index . 0 -}}
 {{ include "etched.fullname" $root | trunc 35 | trimSuffix "-" }}-restore-{{ include "etched.restoreName" $root }}-{{ index . 1 }}
 {{- end -}}
 
-{{/* Stops Helm if the values do not say what to restore. The first step stops the store, so it must not find that out. */}}
+{{/* Fails if the values do not specify what to restore. This must be detected before the first step stops the cluster. */}}
 {{- define "etched.checkRestoreValues" -}}
 {{- $restore := .Values.restore | default dict -}}
 {{- $moment := or $restore.at $restore.revision -}}
-{{- /* A store that exists may have these values from a restore that was given up. A new one would begin empty. */ -}}
+{{- /* An existing cluster may still have these values from an abandoned restore. A new cluster would start empty. */ -}}
 {{- $isNew := (include "etched.found" . | fromYaml).members | empty -}}
 {{- if and (not $restore.name) (or $restore.run (and $isNew (or $restore.snapshot $restore.place $restore.volume $moment))) -}}
 {{- fail "restore.name: a restore needs a name. \"Restore\" in the README of the chart has the commands." -}}
@@ -78,7 +81,7 @@ The directory and the token of the cluster contain `restore.name`. The old direc
 {{- end -}}
 {{- end -}}
 
-{{/* Stops Helm before members would start on other data than their own, or on a restore that is not complete. */}}
+{{/* Fails if the members would start with the wrong data, or with an incomplete restore. */}}
 {{- define "etched.checkRestore" -}}
 {{- $found := include "etched.found" . | fromYaml -}}
 {{- $name := include "etched.restoreName" . -}}

@@ -8,9 +8,9 @@ metadata:
   name: {{ $name }}
   {{- include "etched.metadata" (dict "root" $ "selector" "etched.backupSelector") | nindent 2 }}
 spec:
-  # All members must restore from the same backup, so it does not change meanwhile.
+  # Stop the backup during a restore, so that all members restore from the same data.
   replicas: {{ if include "etched.restoring" $ }}0{{ else }}1{{ end }}
-  # Two pods on different nodes cannot have the same volume.
+  # Pods on different nodes cannot mount the volume at the same time.
   strategy: {type: Recreate}
   selector:
     matchLabels: {{- include "etched.backupSelector" $ | nindent 6 }}
@@ -59,7 +59,7 @@ spec:
           resources: {{- toYaml .resources | nindent 12 }}
           securityContext: {{- toYaml $.Values.containerSecurityContext | nindent 12 }}
           volumeMounts:
-            # Commands that read the backup need space for the whole store.
+            # Commands that read the backup need temporary space for the whole database.
             - {name: tmp, mountPath: /tmp}
             {{- if not .place }}
             - {name: backup, mountPath: /backup}
@@ -80,7 +80,7 @@ spec:
         - name: client-tls
           secret:
             secretName: {{ include "etched.certificateSecret" (list $ "client") }}
-            # The group of the pod may read the key.
+            # Allow the pod's group to read the private key.
             defaultMode: 0440
         {{- end }}
 {{- if not .place }}
@@ -89,7 +89,7 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: {{ $name }}
-  # A backup must outlive what it backs up.
+  # Keep the backup when the release is uninstalled.
   {{- include "etched.metadata" (dict "root" $ "selector" "etched.backupSelector" "annotations" (dict "helm.sh/resource-policy" "keep")) | nindent 2 }}
 spec:
   accessModes: [ReadWriteOnce]

@@ -24,7 +24,7 @@ spec:
   commonName: {{ $authority }}
   secretName: {{ $authority }}
   duration: 87600h
-  # With a new key, members would not trust the certificates that were signed after the renewal.
+  # Keep the CA's key on renewal. Otherwise members would not trust certificates that are signed afterwards.
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Never}
   issuerRef: {name: {{ $authority }}-root, kind: Issuer}
 ---
@@ -48,7 +48,7 @@ spec:
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, key encipherment, server auth, client auth]
   dnsNames:
-    # At least five members: then the certificate stays the same when the cluster grows.
+    # List at least five members, so that scaling up does not change the certificate.
     {{- range until (max 5 (int $.Values.replicaCount) | int) }}
     - {{ $full }}-{{ . }}.{{ $domain }}
     {{- end }}

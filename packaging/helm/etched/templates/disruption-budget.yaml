@@ -6,7 +6,7 @@ metadata:
   {{- include "etched.metadata" (dict "root" .) | nindent 2 }}
 spec:
   maxUnavailable: {{ .Values.pdb.maxUnavailable }}
-  # Otherwise pods that are not ready can block the drain of their nodes.
+  # Without this policy, pods that are not ready can block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {{- include "etched.selector" . | nindent 6 }}

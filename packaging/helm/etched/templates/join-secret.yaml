@@ -1,7 +1,9 @@
 {{- if eq (include "etched.joinSource" .) "chart" }}
 {{- $name := include "etched.joinSecret" . }}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace $name | dig "data" "join-secret" "" | b64dec }}
-{{- /* `helm template` cannot look the secret up. One that is derived from the password, with scrypt, stays the same. */}}
+{{- /*
+`helm template` cannot look up the Secret. A value derived from the password with scrypt is the same at every render.
+*/}}
 {{- if and (not $secret) .Values.auth.rbac.rootPassword }}
 {{- $secret = derivePassword 1 "maximum" .Values.auth.rbac.rootPassword .Release.Namespace $name | sha256sum }}
 {{- end }}

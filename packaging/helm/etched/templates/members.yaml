@@ -3,12 +3,12 @@
 {{- include "etched.checkRestore" . }}
 {{- include "etched.checkBitnami" . }}
 {{- include "etched.checkChange" . }}
-# What a member without data needs to know. Members with data ignore it, so a change restarts no pod.
+# Bootstrap settings for members without data. Members with data ignore them, so a change does not restart any pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "etched.record" . }}
-  # `helm uninstall` leaves the volumes. The next installation reads here which members they belong to.
+  # `helm uninstall` keeps the volumes. The next installation reads this ConfigMap to learn which members own them.
   {{- include "etched.metadata" (dict "root" . "annotations" (dict "helm.sh/resource-policy" "keep")) | nindent 2 }}
 data:
   ETCD_INITIAL_CLUSTER: {{ include "etched.initialCluster" . }}

@@ -10,11 +10,11 @@ spec:
   selector:
     matchLabels: {{- include "etched.selector" $ | nindent 6 }}
   endpoints:
-    # Only the headless service has this port, so each member is found once.
+    # Only the headless Service exposes this port, so each member is scraped once.
     - port: metrics
       interval: {{ .interval }}
       relabelings:
-        # The alert rules find a store by "etcd" in the name of its job.
+        # The alert rules recognise a cluster by "etcd" in its job name.
         - {targetLabel: job, replacement: {{ contains "etcd" $full | ternary $full (printf "etcd-%s" $full) }}}
 {{- if $.Values.backup.enabled }}
 ---
@@ -30,7 +30,7 @@ spec:
     - port: metrics
       interval: {{ .interval }}
       relabelings:
-        # With "etcd" or "etched" in the name of this job, the alert rules would take the backup for a store.
+        # If this job name contained "etcd" or "etched", the alert rules would treat the backup as a cluster.
         - {targetLabel: job, replacement: {{ regexReplaceAll "etcd|etched" $full "kv" }}-backup}
 {{- end }}
 {{- end }}

@@ -4,7 +4,7 @@
 {{- $members := include "etched.initialCluster" . }}
 {{- $fromOwnVolume := not (or $restore.snapshot $restore.place $backup.place) }}
 {{- $bump := dig "bumpRevision" 1000000000 $restore | int64 }}
-{{- /* Only the Jobs of this restore count for the spread. */}}
+{{- /* Count only this restore's Jobs when spreading pods across nodes. */}}
 {{- $labels := dict "app.kubernetes.io/component" (printf "restore-%s" $restore.name) }}
 {{- $spread := merge (include "etched.restoreSelector" . | fromYaml) $labels | toYaml }}
 {{- range $number, $member := splitList "," $members }}
@@ -23,7 +23,7 @@ spec:
     spec:
       restartPolicy: Never
       {{- include "etched.pod" (list $ $backup.serviceAccountName) | nindent 6 }}
-      # A new volume may be bound to the node of its first pod.
+      # Use the members' scheduling constraints, because a new volume may be bound to the node of its first pod.
       {{- include "etched.placement" (list $ $spread) | nindent 6 }}
       {{- with $restore.initContainers }}
       initContainers: {{- toYaml . | nindent 8 }}
@@ -57,7 +57,7 @@ spec:
           envFrom:
             - secretRef: {name: {{ . }}}
           {{- end }}
-          # A restore needs as much memory as the start of a member.
+          # A restore needs as much memory as a member does at startup.
           resources: {{- toYaml $.Values.resources | nindent 12 }}
           securityContext: {{- toYaml $.Values.containerSecurityContext | nindent 12 }}
           volumeMounts:
@@ -83,7 +83,7 @@ spec:
         {{- with $backup.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
 {{- if not (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s" $name)) }}
 ---
-# The StatefulSet makes no claim while it has no pods. It takes this one, which stays when the Jobs are removed.
+# A StatefulSet with no pods creates no claims. It later adopts this claim, which is kept when the Jobs are deleted.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -6,7 +6,7 @@ apiVersion: v1
 kind: Secret
 metadata:
   name: {{ $name }}
-  # The volumes outlive the release too, and the store in them has this password.
+  # Keep the Secret after an uninstall, because the volumes are also kept and their data still uses this password.
   {{- include "etched.metadata" (dict "root" . "annotations" (dict "helm.sh/resource-policy" "keep")) | nindent 2 }}
 stringData:
   etcd-root-password: {{ .Values.auth.rbac.rootPassword | default $before | default (randAlphaNum 24) | quote }}

@@ -1,4 +1,4 @@
-# For clients: one address for all members that are ready.
+# The client Service: a single address for all ready members.
 apiVersion: v1
 kind: Service
 metadata:
@@ -10,7 +10,8 @@ spec:
   ports:
     - {name: client, port: {{ .Values.service.port }}, targetPort: client}
 ---
-# Gives each member a name, even while it is not ready: the members must find each other before they serve.
+# Publishes a DNS name for each member even before it is ready, because members must find each other before they can
+# serve.
 apiVersion: v1
 kind: Service
 metadata:

@@ -13,7 +13,7 @@ metadata:
 spec:
   serviceName: {{ include "etched.fullname" . }}-headless
   replicas: {{ if include "etched.restoring" . }}0{{ else }}{{ .Values.replicaCount }}{{ end }}
-  # All pods start together: the first member is ready only when a second one runs.
+  # Start all pods at once, because the first member cannot become ready until a second one is running.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "etched.selector" . | nindent 6 }}
@@ -80,7 +80,7 @@ spec:
         - name: {{ . }}-tls
           secret:
             secretName: {{ include "etched.certificateSecret" (list $ .) }}
-            # The group of the pod may read the key.
+            # Allow the pod's group to read the private key.
             defaultMode: 0440
         {{- end }}
   {{- if .Values.persistence.enabled }}

@@ -1,5 +1,5 @@
 {{- with include "etched.bitnamiKey" . }}
-# With Bitnami's key, the tokens of clients stay valid at all members.
+# Reusing Bitnami's signing key keeps client tokens valid on all members.
 apiVersion: v1
 kind: Secret
 metadata:
