@@ -1,7 +1,9 @@
-# A sample for `etched --config-file etched.yaml`. The keys are the same as etcd's. With a config file, the server
-# ignores all other flags and their environment variables. Uncomment a key to use it.
+# A sample configuration file for `etched --config-file etched.yaml`. It uses the same keys as etcd. When a
+# configuration file is given, the server ignores all other flags and their environment variables. Uncomment a key to
+# use it.
 #
-# For the systemd unit, copy this file to /etc/etched.yaml, and put ETCD_CONFIG_FILE=/etc/etched.yaml into /etc/etched.env.
+# To use this file with the systemd unit, copy it to /etc/etched.yaml, and add ETCD_CONFIG_FILE=/etc/etched.yaml to
+# /etc/etched.env.
 #
 # Most keys are named after their flag. TLS keys belong in the sections shown below, and have no effect at the top level.
 # The server logs a warning for each key that has no effect.
@@ -16,14 +18,14 @@ advertise-client-urls: http://localhost:2379
 listen-peer-urls: http://localhost:2380
 initial-advertise-peer-urls: http://localhost:2380
 
-# These keys apply only to the first start. A member that was added to a running cluster needs the state `existing`.
+# These keys apply only to the first start. For a member that joins a running cluster, set the state to `existing`.
 #initial-cluster: default=http://localhost:2380
 #initial-cluster-state: new
 
 # The quota is in bytes, without a unit. This example is 8 GiB.
 #quota-backend-bytes: 8589934592
 
-# These two are in milliseconds.
+# These two values are in milliseconds.
 #heartbeat-interval: 100
 #election-timeout: 1000
 
@@ -40,8 +42,8 @@ initial-advertise-peer-urls: http://localhost:2380
 #  client-cert-auth: true
 #  trusted-ca-file: /etc/etched/ca.crt
 
-# TLS between members. These keys correspond to the --peer-... flags. Use a separate CA for members, because
-# any certificate signed by this CA gives access to all data without a login.
+# TLS between members. These keys correspond to the --peer-... flags. Use a separate CA for members, because any
+# certificate signed by this CA grants access to all data without further authentication.
 #peer-transport-security:
 #  cert-file: /etc/etched/peer.crt
 #  key-file: /etc/etched/peer.key

@@ -1,5 +1,5 @@
-# The manifest that kubeadm 1.37 writes to /etc/kubernetes/manifests/etcd.yaml when its configuration names the drop-in
-# image, here for the node node-1 at 10.0.0.5. A test compares this file with kubeadm's output.
+# The manifest that kubeadm 1.37 writes to /etc/kubernetes/manifests/etcd.yaml when configured with the drop-in image.
+# This example is for the node node-1 at 10.0.0.5. A test compares this file with kubeadm's output.
 apiVersion: v1
 kind: Pod
 metadata:

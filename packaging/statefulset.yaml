@@ -1,8 +1,9 @@
-# A cluster of three members in Kubernetes. docs/CLUSTERS.md says how to start it, and how to change its size.
-# The target `nonroot` of packaging/Containerfile builds the image. This manifest has no TLS: add the flags for it before
-# other people can reach these pods.
+# A three-member cluster for Kubernetes. To start or scale it, see docs/CLUSTERS.md. Build the image from the `nonroot`
+# target of packaging/Containerfile. This manifest does not enable TLS, so add the TLS flags before anyone else can
+# reach the pods.
 #
-# With this Secret, a pod with an empty or damaged volume joins the cluster by itself, and nobody else can. Create it first:
+# Create the following Secret first. It lets a pod with an empty or damaged volume rejoin the cluster automatically, and
+# prevents anyone else from joining that way.
 #
 #   kubectl create secret generic etched-join --from-literal=ETCHED_FEATURE_GATES=AutoJoin=true \
 #     --from-literal=ETCHED_JOIN_SECRET="$(head -c 24 /dev/urandom | base64)"
@@ -12,7 +13,8 @@ metadata:
   name: etched
   labels: {app: etched}
 spec:
-  # Each member has a host name even while it is not ready, because the members must find each other before they serve.
+  # Publish a DNS name for each member even before it is ready, because members must find each other before they can
+  # serve.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app: etched}
@@ -26,7 +28,7 @@ metadata:
   name: etched
 spec:
   maxUnavailable: 1
-  # Otherwise pods that are not ready can block the drain of their nodes.
+  # Without this policy, pods that are not ready can block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app: etched}
@@ -38,7 +40,7 @@ metadata:
 spec:
   serviceName: etched
   replicas: 3
-  # All pods start together: the first member is ready only when a second one runs.
+  # Start all pods at once, because the first member cannot become ready until a second one is running.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: etched}
@@ -46,14 +48,15 @@ spec:
     metadata:
       labels: {app: etched}
     spec:
-      # Otherwise each service called etcd... adds variables that the server takes for settings.
+      # Otherwise every Service whose name starts with "etcd" injects environment variables that the server reads as
+      # settings.
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
         runAsGroup: 65532
         fsGroup: 65532
-        # Otherwise each start opens the private files of the member to its group.
+        # Otherwise Kubernetes gives the group access to the member's private files at every start.
         fsGroupChangePolicy: OnRootMismatch
       terminationGracePeriodSeconds: 30
       affinity:
@@ -86,7 +89,8 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # A member that waits for a quorum or for a repair is not broken, however long that takes.
+          # /livez succeeds while a member waits for quorum or a repair, however long that takes, because the member has
+          # not failed.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5

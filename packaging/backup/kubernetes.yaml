@@ -1,5 +1,6 @@
-# Backs up the cluster of packaging/statefulset.yaml, or another etcd at these endpoints. docs/BACKUP.md explains the
-# commands. The secret `etched-backup` has the credentials for the object store and for the cluster, for example:
+# Backs up the cluster from packaging/statefulset.yaml, or any other etcd cluster at the endpoints below. docs/BACKUP.md
+# explains the commands. Put the credentials for the object store and the cluster in the Secret `etched-backup`, for
+# example:
 #
 #   kubectl create secret generic etched-backup --from-literal=AWS_REGION=eu-central-1 \
 #     --from-literal=AWS_ACCESS_KEY_ID=... --from-literal=AWS_SECRET_ACCESS_KEY=...
@@ -36,7 +37,8 @@ spec:
           resources:
             requests: {cpu: 50m, memory: 100Mi}
 ---
-# Each night, restores the last revision into a temporary folder. If that fails, the job fails.
+# Verifies the backup every night by restoring the latest revision to a temporary directory. The Job fails if the
+# restore fails.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -64,6 +66,6 @@ spec:
               volumeMounts:
                 - {name: tmp, mountPath: /tmp}
           volumes:
-            # It needs as much space as the database.
+            # This volume needs as much space as the database.
             - name: tmp
               emptyDir: {}
