@@ -1,11 +1,12 @@
-//! `cargo xtask bench calls`: runs `compat-tests/bench/calls`, which has the table of calls and prints the result.
+//! `cargo xtask bench calls`: runs `compat-tests/bench/calls`, which defines the RPCs to measure and prints the
+//! results.
 
 use std::path::absolute;
 
 use super::store::Programs;
 use crate::tools;
 
-/// The regular expression for the names of the calls to run.
+/// Returns the regular expression that selects the RPCs to run.
 pub(super) fn filter(arguments: &[String]) -> Result<&str, String> {
     match arguments {
         [] => Ok(""),

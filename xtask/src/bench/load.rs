@@ -22,7 +22,7 @@ pub(super) struct Part {
     pub(super) p99_milliseconds: f64,
     pub(super) p999_milliseconds: f64,
     pub(super) most_milliseconds: f64,
-    /// User and system time of the server, and of the generator.
+    /// The CPU time (user and system) of the server and of the load generator.
     pub(super) server_cpu_seconds: f64,
     pub(super) load_cpu_seconds: f64,
     /// The server's resident memory at the start of the phase, and its peak during the phase.
@@ -37,14 +37,14 @@ impl Part {
     }
 }
 
-/// A point of a curve over a long load.
+/// A sample taken during a long-running load.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Sample {
-    /// Requests answered so far.
+    /// The number of requests completed so far.
     pub(super) operations: f64,
-    /// Resident bytes of the server.
+    /// The server's resident memory, in bytes.
     pub(super) memory: f64,
-    /// Bytes of its directory.
+    /// The size of the data directory, in bytes.
     pub(super) disk: f64,
 }
 
@@ -57,13 +57,13 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// The part of that name.
+    /// Returns the phase with the given name.
     pub(super) fn part(&self, name: &str) -> Result<&Part, String> {
         let part = self.parts.iter().find(|part| part.name == name);
         part.ok_or_else(|| format!("the load generator told no part {name:?}"))
     }
 
-    /// The only part, or the last one.
+    /// Returns the last phase.
     pub(super) fn last(&self) -> Result<&Part, String> {
         self.parts.last().ok_or_else(|| "the load generator told no part".to_owned())
     }

@@ -49,10 +49,10 @@ use scenarios::{GROUPS, Group, Run, Scenario};
 use store::{Programs, Store};
 use table::{SERVERS, Table};
 
-/// etcd's place in [`SERVERS`].
+/// The index of etcd in [`SERVERS`].
 const ETCD: usize = 1;
 
-/// Runs the scenarios named, or all of them, and prints the table.
+/// Runs the named scenarios, or all of them, and prints the results.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     if let [command, rest @ ..] = arguments
         && command == "calls"
@@ -83,7 +83,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     bench.report()
 }
 
-/// Shows the figures of an earlier run.
+/// Prints the saved results of an earlier run.
 fn again(file: &Path, options: &Options) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
     let text = std::fs::read_to_string(file).map_err(|error| failed(&error))?;
@@ -92,7 +92,7 @@ fn again(file: &Path, options: &Options) -> Result<(), String> {
     if options.write { write_page(&table) } else { Ok(()) }
 }
 
-/// A whole run.
+/// The state of a benchmark run.
 struct Bench {
     options: Options,
     programs: Programs,
@@ -261,7 +261,7 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
     std::fs::write(file, text).map_err(|error| format!("{}: {error}", file.display()))
 }
 
-/// Builds all that runs: etched, etcd, benchmark, the load generator.
+/// Builds etched, etcd, etcd's `benchmark` tool and the load generator.
 fn build() -> Result<Programs, String> {
     tools::require(&[&tools::GO])?;
     if std::env::var_os("ETCHED_BIN").is_none() {

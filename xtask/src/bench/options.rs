@@ -17,19 +17,19 @@ const WRITE: &str = "--write";
 /// Measures etched alone, for figures that need no ratio.
 pub(super) const WITHOUT_ETCD: &str = "--without-etcd";
 
-/// What the command line chooses.
+/// The parsed command-line options.
 pub(super) struct Options {
     pub(super) scale: Scale,
     pub(super) json: PathBuf,
-    /// Figures of an earlier run, to be shown again instead of a new run.
+    /// A file with earlier results to display instead of running the benchmarks.
     pub(super) from: Option<PathBuf>,
-    /// Whether the loads of the page are to run.
+    /// Whether to run the scenarios of the performance page.
     page: bool,
-    /// Whether the figures are to be written to the page.
+    /// Whether to write the results to the performance page.
     pub(super) write: bool,
-    /// Whether etcd is left out.
+    /// Whether to skip etcd.
     pub(super) without_etcd: bool,
-    /// A program that runs before each server's turn at a group.
+    /// A command to run before each server starts a group.
     pub(super) before: Option<PathBuf>,
     /// The selected scenarios and groups. If empty, everything runs except the long groups and the many-clients groups.
     names: Vec<String>,
@@ -90,7 +90,7 @@ impl Options {
         Ok(options)
     }
 
-    /// The scenarios of a group that are to run in a round.
+    /// Returns the scenarios of `group` that run in the given round.
     pub(super) fn chosen(&self, group: &Group, round: u64) -> Vec<&'static Scenario> {
         if self.page {
             let scenarios = group.scenarios.iter();
@@ -114,7 +114,7 @@ fn is_known(name: &str) -> bool {
         || GROUPS.iter().any(|group| group.name == name)
 }
 
-/// All groups and their scenarios, with what they measure.
+/// Lists all groups and their scenarios, with a description of each scenario.
 fn list() -> String {
     let mut lines = Vec::new();
     for group in &GROUPS {

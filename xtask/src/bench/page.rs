@@ -13,12 +13,12 @@ use super::table::{SERVERS, Table, markdown, shown};
 
 pub(super) const DOCUMENT: &str = "docs/PERFORMANCE.md";
 
-/// These groups take little time, so they run in each round. The others run only in the first one.
+/// These groups are quick, so they run in every round. The others run only in the first round.
 const REPEATED: [&str; 3] = [HEADLINE, "start", "small"];
 
-/// The scenario of the first table, and the name of that table.
+/// The name of the page's first table, and of the scenario that fills it.
 pub(super) const HEADLINE: &str = "kubernetes";
-/// The rates in that table, and the titles and names of the figures of each.
+/// The request rates in the first table. `HEADLINE_FIGURES` lists the title and figure name of each result.
 const HEADLINE_RATES: [&str; 3] = ["100", "500", "2,000"];
 const HEADLINE_FIGURES: [(&str, &str); 4] = [
     ("CPU per write, us", "CPU per write"),
@@ -45,12 +45,12 @@ const fn line(
     Line { load, title, scenario, figure }
 }
 
-/// Several loads that have the same figures.
+/// A table of several loads that report the same figures.
 struct Grid {
     name: &'static str,
-    /// The title of a column, and its figure.
+    /// Pairs of column title and figure name.
     columns: &'static [(&'static str, &'static str)],
-    /// A load, and its scenario.
+    /// Pairs of row title and scenario name.
     rows: &'static [(&'static str, &'static str)],
 }
 
@@ -59,7 +59,7 @@ const FILE: &str = "file size after overwrites, MB";
 const QUOTA: &str = "268 MB quota";
 const MOVING: &str = "2 GB";
 
-/// Tables with a line for each figure.
+/// Tables with one row per figure.
 const LISTS: [(&str, &[Line]); 5] = [
     (
         "keys",
@@ -155,7 +155,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("server CPU at 70 %, us", "server CPU per op at 70 %"),
 ];
 
-/// Tables with a line for each load.
+/// Tables with one row per load.
 const GRIDS: [Grid; 7] = [
     Grid {
         name: "failover",
@@ -244,7 +244,7 @@ const GRIDS: [Grid; 7] = [
     },
 ];
 
-/// Whether the page shows something of this scenario, and the scenario is to run in this round.
+/// Whether the page uses results from this scenario, and the scenario runs in this round.
 pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
     let runs = round == 0 || REPEATED.contains(&group) && round < scenario.rounds;
     let grids = GRIDS.iter().flat_map(|grid| grid.rows).map(|(_, name)| *name);
@@ -291,7 +291,7 @@ pub(super) fn fill(page: &str, table: &Table) -> Result<String, String> {
     Ok(text)
 }
 
-/// The name and the text of each table.
+/// Returns the name and rendered text of each table.
 fn tables(table: &Table) -> impl Iterator<Item = (&'static str, String)> {
     let lists = LISTS.iter().map(|(name, lines)| (*name, list(table, lines)));
     let grids = GRIDS.iter().map(|each| (each.name, grid(table, each)));

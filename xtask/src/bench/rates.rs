@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 /// reveals little.
 const PART_OF_MAXIMUM: f64 = 0.7;
 
-/// Rates by scenario. The first round of etcd sets one; it stays for all rounds of both servers.
+/// The request rate for each scenario. etcd's first round determines the rate, which both servers then use in every
+/// round.
 #[derive(Debug, Default)]
 pub(super) struct Rates {
     known: BTreeMap<&'static str, f64>,

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 const START_LIMIT: Duration = Duration::from_secs(900);
 /// The interval for polling a starting server.
 const READY_POLL: Duration = Duration::from_millis(1);
-/// Where ports are looked for.
+/// The range to search for free ports.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// The unit of the times in `/proc/<pid>/stat`; Linux fixes it at a hundredth of a second for users.
+/// The clock tick rate for the times in `/proc/<pid>/stat`, which Linux fixes at 100 Hz for user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// A running server or cluster, and its startup time.
@@ -26,19 +26,19 @@ pub(super) struct Server {
     binary: PathBuf,
     /// The client `host:port` of each member, separated by commas.
     pub(super) endpoint: String,
-    /// From the start of the first process to the first linearizable read that each member answered.
+    /// The time from starting the first process until every member has served a linearizable read.
     pub(super) ready_after: Duration,
 }
 
-/// Where a member listens and has its data.
+/// A member's listen addresses and data directory.
 struct Place {
     name: String,
     client: String,
     peer: String,
     data_dir: PathBuf,
-    /// With mutual TLS: the directory of the certificates.
+    /// The certificate directory, if mutual TLS is enabled.
     certificates: Option<PathBuf>,
-    /// Where `/health` is served without TLS.
+    /// The address that serves `/health` without TLS.
     health: String,
 }
 
@@ -68,7 +68,7 @@ impl Place {
         format!("{}://{address}", if self.certificates.is_some() { "https" } else { "http" })
     }
 
-    /// The flags for TLS, as kubeadm sets them.
+    /// Returns the TLS flags that kubeadm would set.
     fn tls_flags(&self) -> Vec<String> {
         let Some(directory) = &self.certificates else { return Vec::new() };
         let mut flags = vec![format!("--listen-metrics-urls=http://{}", self.health)];
@@ -147,13 +147,13 @@ impl Server {
         Ok(server)
     }
 
-    /// The members, as `--initial-cluster` names them.
+    /// Returns the member list in the format of `--initial-cluster`.
     fn cluster(&self) -> String {
         let name = |place: &Place| format!("{}={}", place.name, place.url(&place.peer));
         self.places.iter().map(name).collect::<Vec<_>>().join(",")
     }
 
-    /// The directory of the certificates that clients need, if any.
+    /// Returns the directory with the client certificates, if TLS is enabled.
     pub(super) fn certificates(&self) -> Option<&Path> {
         self.places.first()?.certificates.as_deref()
     }
@@ -164,7 +164,7 @@ impl Server {
         member.kill().and_then(|()| member.wait()).map_err(|error| error.to_string()).map(drop)
     }
 
-    /// Starts a member that was ended, and does not wait for it.
+    /// Restarts a stopped member, without waiting for it to become ready.
     pub(super) fn start_member(&mut self, number: usize) -> Result<(), String> {
         let member = self.places[number].start(&[], &self.binary, &self.cluster())?;
         self.members[number] = member;
@@ -194,7 +194,7 @@ impl Server {
         ))
     }
 
-    /// Whether a member has ended by itself.
+    /// Whether a member's process has exited.
     pub(super) fn has_ended(&mut self, number: usize) -> Result<bool, String> {
         let ended = self.members[number].try_wait().map_err(|error| error.to_string())?;
         Ok(ended.is_some())
@@ -205,12 +205,12 @@ impl Server {
         self.members.iter().map(Child::id).collect()
     }
 
-    /// User and system time used so far, in seconds.
+    /// Returns the members' total CPU time (user and system) so far, in seconds.
     pub(super) fn cpu_seconds(&self) -> Result<f64, String> {
         self.pids().iter().map(|pid| cpu_seconds(&format!("/proc/{pid}/stat"))).sum()
     }
 
-    /// Bytes that the members have sent to the disk so far.
+    /// Returns the number of bytes that the members have written to disk so far.
     pub(super) fn written_bytes(&self) -> Result<f64, String> {
         let written = |pid| {
             let counts = read(&format!("/proc/{pid}/io"))?;
@@ -222,7 +222,7 @@ impl Server {
         self.pids().into_iter().map(written).sum()
     }
 
-    /// Resident memory now, or its peak, in bytes.
+    /// Returns the members' total current or peak resident memory, in bytes.
     pub(super) fn memory(&self, which: Memory) -> Result<f64, String> {
         self.pids().into_iter().map(|pid| memory(pid, which)).sum()
     }
@@ -262,7 +262,7 @@ impl Drop for Server {
     }
 }
 
-/// Which figure of resident memory.
+/// Selects current or peak resident memory.
 #[derive(Clone, Copy)]
 pub(super) enum Memory {
     Now,
@@ -296,10 +296,10 @@ fn is_healthy(endpoint: &str) -> bool {
     ask().is_ok_and(|response| response.starts_with("HTTP/1.1 200 "))
 }
 
-/// The user and system time in a `stat` file, in seconds.
+/// Returns the CPU time (user and system) from a `stat` file, in seconds.
 fn cpu_seconds(path: &str) -> Result<f64, String> {
     let stat = read(path)?;
-    // the second field is the program's name in parentheses and may hold spaces
+    // The second field is the process name in parentheses, and may contain spaces.
     let fields = stat.rsplit_once(") ").map(|(_, rest)| rest.split(' ').collect::<Vec<_>>());
     let ticks = fields.and_then(|fields| {
         let at = |index: usize| fields.get(index - 2)?.parse::<f64>().ok();
@@ -326,15 +326,15 @@ pub(super) fn free_port() -> Result<u16, String> {
         .ok_or_else(|| "no free port".to_owned())
 }
 
-/// Bytes that a directory's files occupy on the disk: blocks, so that a sparse or preallocated file
-/// counts as what it takes. Ignores a file that is removed at the same time.
+/// Returns the disk usage of a directory's files, in bytes. It counts allocated blocks, so that sparse and preallocated
+/// files are measured correctly. Files that are deleted concurrently are ignored.
 pub(super) fn bytes_on_disk(directory: &Path) -> Result<f64, String> {
     use std::os::unix::fs::MetadataExt;
     let metadata = files(directory)?.into_iter().filter_map(|file| file.metadata().ok());
     Ok(metadata.map(|metadata| metadata.blocks()).sum::<u64>() as f64 * 512.0)
 }
 
-/// All files in a directory and in those below it.
+/// Lists all files in a directory, recursively.
 fn files(directory: &Path) -> Result<Vec<PathBuf>, String> {
     let mut open = vec![directory.to_owned()];
     let mut files = Vec::new();

@@ -1,14 +1,14 @@
-//! The directory and the server that the scenarios of a group work on, one after another.
+//! The data directory and server that the scenarios of a group share, one scenario at a time.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::server::Server;
 
-/// Room for tens of millions of keys: a server with its default stops at 2 GiB.
+/// A quota large enough for tens of millions of keys. The default quota is only 2 GiB.
 const LARGE_QUOTA: u64 = 64 << 30;
 
-/// The programs that a run calls, built before.
+/// The paths of the prebuilt binaries that a run uses.
 pub(super) struct Programs {
     /// The servers, in the order of the table's columns.
     pub(super) servers: [PathBuf; 2],
@@ -28,7 +28,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// An empty directory of that path for a server that is not started yet.
+    /// Creates an empty directory at the given path, without starting a server.
     pub(super) fn new(binary: &Path, directory: PathBuf) -> Result<Self, String> {
         std::fs::create_dir_all(&directory)
             .map_err(|error| format!("{}: {error}", directory.display()))?;
@@ -39,22 +39,22 @@ impl Store {
         self.directory.join("data")
     }
 
-    /// Where a scenario may put what it needs beside the data.
+    /// Returns the directory in which a scenario can keep its own files, next to the data directory.
     pub(super) fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Each later start has room for tens of millions of keys.
+    /// Raises the quota for subsequent starts, so that tens of millions of keys fit.
     pub(super) fn raise_quota(&mut self) {
         self.set_quota(LARGE_QUOTA);
     }
 
-    /// Each later start has a quota of so many bytes.
+    /// Sets the quota for subsequent starts, in bytes.
     pub(super) fn set_quota(&mut self, bytes: u64) {
         self.quota = Some(bytes);
     }
 
-    /// Each later start has mutual TLS, with the certificates that the load generator has written into the directory.
+    /// Enables mutual TLS for subsequent starts, using the certificates that the load generator wrote to the directory.
     pub(super) fn use_tls(&mut self) {
         self.has_tls = true;
     }
@@ -67,7 +67,7 @@ impl Store {
         self.start_with(wrapper, 1)
     }
 
-    /// A new cluster of so many members.
+    /// Starts a new cluster with the given number of members.
     pub(super) fn start_cluster(&mut self, members: usize) -> Result<(), String> {
         self.start_with(&[], members)
     }

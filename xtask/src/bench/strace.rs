@@ -16,7 +16,7 @@ const RESPONSE_BYTES_MIN: i64 = 56;
 /// Both servers keep their WAL files in a directory with this name.
 const LOG: &str = "/wal/";
 
-/// One system call: its place in the trace when it began and when it ended.
+/// One system call, with the positions in the trace at which it began and ended.
 #[derive(Clone, Debug, PartialEq)]
 struct Call {
     name: String,
@@ -58,7 +58,8 @@ impl Trace {
     }
 }
 
-/// The call that a line begins: its name, and in angle brackets the file of its first argument.
+/// Parses the start of a system call: its name, and the file that strace shows in angle brackets after the first
+/// argument.
 fn begun(line: &str, at: usize) -> Option<Call> {
     let (name, arguments) = line.split_once('(')?;
     // A connection contains `->`, so look for the `>` that ends the argument.
@@ -78,7 +79,7 @@ fn result(line: &str) -> Option<i64> {
     result.split_whitespace().next()?.parse().ok()
 }
 
-/// What a trace shows.
+/// The result of checking a trace.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SyncReport {
     pub(super) responses: u64,

@@ -1,4 +1,4 @@
-//! Figures of all rounds, as a table with ratios and targets, and as JSON.
+//! Collects the figures from all rounds, and formats them as JSON or as a table with ratios and targets.
 
 use serde_json::{Value, json};
 
@@ -9,22 +9,22 @@ use super::wide;
 /// The two servers, in the order of the table's columns.
 pub(super) const SERVERS: [&str; 2] = ["etched", "etcd"];
 
-/// All rounds of one figure of one scenario.
+/// The values of one figure of one scenario, across all rounds.
 pub(super) struct Row {
     pub(super) scenario: &'static str,
     pub(super) figure: String,
     unit: &'static str,
     pub(super) target: Option<Target>,
-    /// One number a round for each of [`SERVERS`].
+    /// One value per round for each of [`SERVERS`].
     rounds: [Vec<f64>; 2],
 }
 
-/// What was measured so far.
+/// The results collected so far.
 #[derive(Default)]
 pub(super) struct Table {
     pub(super) rows: Vec<Row>,
     failures: Vec<String>,
-    /// What ran, in words.
+    /// A human-readable description of the run.
     pub(super) about: String,
     /// Whether the large store has the full number of keys, which the absolute targets assume.
     pub(super) full: bool,
@@ -35,7 +35,7 @@ impl Table {
         Self { full, about, ..Self::default() }
     }
 
-    /// Adds one round of one scenario on one server, given by its place in [`SERVERS`].
+    /// Adds the figures from one round of a scenario. `server` is an index into [`SERVERS`].
     pub(super) fn add(&mut self, scenario: &Scenario, server: usize, figures: Vec<Figure>) {
         for Figure { name, unit, value } in figures {
             let known = self
@@ -61,7 +61,7 @@ impl Table {
         }
     }
 
-    /// A scenario failed on one server: its line in the table says so, and the run goes on.
+    /// Records that a scenario failed on one server. The failure is shown in the table, and the run continues.
     pub(super) fn fail(&mut self, scenario: &str, server: usize, error: &str) {
         self.failures.push(format!("{scenario} on {}: {error}", SERVERS[server]));
     }
@@ -70,8 +70,8 @@ impl Table {
         &self.failures
     }
 
-    /// Medians, their ratio (etched to etcd), the smallest and largest ratio of a round, and the
-    /// target; after all rows the failures and a count of the targets.
+    /// Formats the results. Each row shows the medians, their ratio (etched to etcd), the lowest and highest ratio in
+    /// any round, and the target. The failures and a count of the targets follow the rows.
     pub(super) fn text(&self) -> String {
         let narrow = self.rows.iter().filter(|row| !has_many_clients(row.scenario));
         let mut lines: Vec<String> = narrow.map(|row| row.text(self.full)).collect();
@@ -96,7 +96,7 @@ impl Table {
         lines.join("\n")
     }
 
-    /// Everything, with each round's number.
+    /// Returns all results as JSON, including the value from each round.
     pub(super) fn json(&self) -> Value {
         let rows: Vec<Value> = self.rows.iter().map(|row| row.json(self.full)).collect();
         json!({ "about": self.about, "full": self.full, "figures": rows, "failures": self.failures })
@@ -127,13 +127,13 @@ impl Row {
         [median(&self.rounds[0]), median(&self.rounds[1])]
     }
 
-    /// The medians' ratio; not a number when a server has no figure.
+    /// Returns the ratio of the medians, or NaN if either server has no result.
     pub(super) fn ratio(&self) -> f64 {
         let [ours, theirs] = self.medians();
         ours / theirs
     }
 
-    /// etched to etcd, round by round, in ascending order.
+    /// Returns the ratio of etched to etcd for each round, in ascending order.
     pub(super) fn ratios(&self) -> Vec<f64> {
         let [ours, theirs] = &self.rounds;
         let mut ratios: Vec<f64> =
@@ -147,7 +147,7 @@ impl Row {
         Some(target.want.judge(self.medians()[0], self.ratio(), full))
     }
 
-    /// Scenario, figure, the two medians, their ratio, its spread, target and verdict.
+    /// Returns the row's cells: scenario, figure, both medians, their ratio, its spread, target and verdict.
     fn cells(&self, full: bool) -> [String; 8] {
         let [ours, theirs] = self.medians();
         let ratios = self.ratios();
@@ -196,7 +196,7 @@ impl Row {
     }
 }
 
-/// A table of Markdown.
+/// Formats a Markdown table.
 pub(super) fn markdown(
     head: &[impl AsRef<str>],
     rows: impl Iterator<Item = Vec<String>>,
@@ -219,7 +219,7 @@ fn median(numbers: &[f64]) -> f64 {
     }
 }
 
-/// Three significant digits or so, whatever the unit.
+/// Formats a number with about three significant digits, regardless of its unit.
 pub(super) fn shown(number: f64) -> String {
     match number {
         none if !none.is_finite() => "-".to_owned(),

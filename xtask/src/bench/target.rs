@@ -3,19 +3,19 @@
 /// A figure counts as behind etcd if it exceeds etcd's by more than this factor.
 const BEHIND: f64 = 2.0;
 
-/// What a figure is compared with.
+/// The bound that a figure must satisfy.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Want {
-    /// The ratio of etched to etcd, at most.
+    /// An upper bound on the ratio of etched to etcd.
     RatioAtMost(f64),
-    /// The ratio of etched to etcd, at least.
+    /// A lower bound on the ratio of etched to etcd.
     RatioAtLeast(f64),
     /// Like `RatioAtMost`, but checked only with the full number of keys, because the ratio falls as the store grows.
     RatioAtMostWhenFull(f64),
     /// At most [`BEHIND`] times etcd's figure. Values up to the given threshold always pass, because their ratio is
     /// mostly noise.
     NotBehind(f64),
-    /// etched's figure by itself, at most.
+    /// An upper bound on etched's absolute value.
     AtMost(f64),
     /// Like `AtMost`, but checked only with the full number of keys, because the figure grows with the store.
     AtMostWhenFull(f64),
@@ -60,7 +60,7 @@ impl TargetOutcome {
 }
 
 impl Want {
-    /// Judges etched's figure and its ratio to etcd's.
+    /// Checks etched's value, or its ratio to etcd's, against this bound.
     pub(super) fn judge(self, ours: f64, ratio: f64, full: bool) -> TargetOutcome {
         let (number, met) = match self {
             Self::RatioAtMost(bound) => (ratio, ratio <= bound),
@@ -79,7 +79,7 @@ impl Want {
         }
     }
 
-    /// In words, for the table.
+    /// Formats the bound for the results table.
     pub(super) fn text(self) -> String {
         match self {
             Self::RatioAtMost(bound) | Self::RatioAtMostWhenFull(bound) => {

@@ -79,7 +79,7 @@ const TARGETS: &[Target] = &[
     target("peak memory", NotBehind(64.0)),
 ];
 
-/// Once is enough: with more rounds it would take hours.
+/// Defines a scenario that runs for only one round, because more rounds would take hours.
 const fn many(
     name: &'static str,
     what: &'static str,
@@ -99,7 +99,7 @@ fn afresh(run: &mut Run, members: usize) -> Result<(), String> {
     run.store.start_anew(&[], members)
 }
 
-/// Command and flags of a load.
+/// Builds the load generator's command and flags for a given scale.
 type Words = fn(&Scale) -> String;
 
 fn connections(scale: &Scale) -> String {

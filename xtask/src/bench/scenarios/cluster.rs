@@ -61,7 +61,7 @@ const PUT: &[Target] = &[
 ];
 const PUT_ALONE: &[Target] = &[target("server CPU per op", RatioAtMost(THIRD))];
 const GET: &[Target] = &[target("server CPU per op", RatioAtMost(0.5))];
-/// Followers have no reason to elect while heartbeats come, and those need no disk.
+/// A disk stall must not trigger an election, because the leader can send heartbeats without disk access.
 const STALL: &[Target] = &[target("changes of the leader", AtMost(0.0))];
 const HANG: &[Target] =
     &[target("longest without a write", AtMost(10.0)), target("until another leads", AtMost(10.0))];

@@ -22,8 +22,8 @@ pub(super) const GROUP: Group = Group {
     }],
 };
 
-/// Each client has a connection of its own, so that on a connection a request, its fdatasync and its
-/// answer follow one another; batches form across connections.
+/// Each client uses its own connection, so a request, its fdatasync and its response appear in order on that
+/// connection. Writes are still batched across connections.
 const CLIENTS: u64 = 20;
 const PUTS: u64 = 1000;
 const SYSTEM_CALLS: &str =

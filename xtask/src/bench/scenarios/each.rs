@@ -1,4 +1,4 @@
-//! What each watcher, lease and connection costs, and whether that grows with their number.
+//! Measures the cost per watcher, lease and connection, and whether that cost grows with their number.
 
 use super::super::load::Part;
 use super::super::server::Memory;
@@ -14,11 +14,11 @@ pub(super) const GROUP: Group = Group {
         each("each-watcher", "100,000 watchers, and as many Puts to their keys", |run| {
             let words =
                 |count| format!("watch -distinct -watchers={count} -total={count} -streams=200");
-            // Later, the memory also has the values that were written.
+            // Use the memory before the writes, because later samples also include the written values.
             costs(run, run.scale.keys / 10, words, |part| part.memory_before)
         }),
         each("each-lease", "100,000 leases are granted, and kept alive for a while", |run| {
-            // etcd needs this time to renew so many.
+            // The TTL must be long enough for etcd to renew this many leases.
             let ttl = 3 + run.scale.keys / 80_000;
             let words = |count| format!("hold -total={count} -ttl={ttl}");
             costs(run, run.scale.keys / 10, words, |part| part.memory_peak)
@@ -30,7 +30,7 @@ pub(super) const GROUP: Group = Group {
     ],
 };
 
-/// The cost of each one may be somewhat higher with ten times as many, because fewer fit into the processor's cache.
+/// The cost per item may rise somewhat with ten times as many items, because fewer of them fit in the CPU cache.
 const TARGETS: &[Target] = &[target("growth of CPU", AtMost(1.5)), target("lost", AtMost(0.0))];
 
 const fn each(

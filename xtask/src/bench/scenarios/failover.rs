@@ -1,4 +1,5 @@
-//! The loss of the leader, as eight clients at the followers see it. Each writes in a loop, without a retry.
+//! Measures leader failover as seen by eight clients connected to the followers. Each client writes in a loop, without
+//! retries.
 
 use super::super::target::Target;
 use super::super::target::Want::AtMost;
@@ -34,7 +35,7 @@ const TARGETS: &[Target] = &[
     target("answers after the election", AtMost(0.1)),
 ];
 
-/// One leader is killed, one freezes, and one gets SIGTERM.
+/// Measures three failovers: the leader is killed, frozen, and stopped with SIGTERM.
 fn lose_leaders(run: &mut Run, members: usize, election_ms: u32) -> Result<(), String> {
     let timeout = ["env".to_owned(), format!("ETCD_ELECTION_TIMEOUT={election_ms}")];
     run.store.start_anew(&timeout, members)?;

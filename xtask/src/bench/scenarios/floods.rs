@@ -46,7 +46,7 @@ pub(super) const GROUP: Group = Group {
 const SAME: &str = "3 members: as alone";
 const KINDS: [&str; 4] = ["small", "large", "lists", "compares"];
 
-/// The number of members, and the flag that chooses one of them.
+/// The cluster size, and the load generator flag that selects the member to flood.
 type Place = (usize, &'static str);
 const ALONE: Place = (1, "");
 const LEADER: Place = (3, "-members=leader");
@@ -73,7 +73,7 @@ const fn once(
     Scenario { rounds: 1, ..scenario(name, what, targets, run) }
 }
 
-/// How long one flood lasts: enough for the p99 of the quiet client.
+/// Returns the duration of one flood, which is long enough to measure the quiet client's p99 latency.
 fn seconds(run: &Run) -> u64 {
     (run.scale.flood_seconds / 50).max(2)
 }
@@ -86,7 +86,7 @@ fn command(kind: &str, members: &str, seconds: u64, watchers: u64) -> String {
     )
 }
 
-/// How long the quiet client waits during one flood.
+/// Measures the quiet client's latency during one flood.
 fn wait(run: &mut Run, (members, at): Place, kind: &str) -> Result<(), String> {
     run.store.start_anew(&[], members)?;
     let report = run.load(&command(kind, at, seconds(run), 0))?;

@@ -45,7 +45,7 @@ fn prepare(run: &mut Run) -> Result<(), String> {
     run.load(&command(run, &format!("put -clients=1000 -conns=100 -total={versions}"))).map(drop)
 }
 
-/// A command of the load generator on the keys of this store.
+/// Appends this store's key count to a load generator command.
 fn command(run: &Run, words: &str) -> String {
     format!("{words} -keys={}", run.scale.few_keys)
 }

@@ -29,7 +29,7 @@ pub(super) const GROUP: Group = Group {
     )],
 };
 
-/// The same load in the shape of Kubernetes 1.38.
+/// The same load, with the request pattern of Kubernetes 1.38.
 pub(super) const WATCH_CACHE: Group = Group {
     name: "watch-cache",
     many_clients: false,
@@ -47,10 +47,11 @@ pub(super) const WATCH_CACHE: Group = Group {
 
 const MEMBERS: usize = 3;
 const OBJECTS: u64 = 6000;
-/// Each rate (0 is as fast as the clients can), its name in figures, and its time as a part of [`Scale::kubernetes_seconds`](super::Scale).
+/// Each entry is a request rate (0 means unlimited), its label in figure names, and its duration as a fraction of
+/// [`Scale::kubernetes_seconds`](super::Scale).
 const RATES: [(u64, &str, f64); 4] =
     [(100, "100/s", 1.0), (500, "500/s", 1.0), (2000, "2,000/s", 0.5), (0, "full rate", 1.0)];
-/// The clients at a fixed rate, and at full rate.
+/// The number of clients at a fixed rate, and at full rate.
 const PACED_CLIENTS: u64 = 99;
 const FULL_RATE_CLIENTS: u64 = 60;
 /// Enough clients to cause long queues and large batches, as a saturated thread does.

@@ -53,13 +53,13 @@ const KEYS_ONLY: &[Target] = &[target("server CPU per op", RatioAtMost(0.2))];
 const COUNT_ONLY: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.001))];
 const COLD: &[Target] = &[target("p99", RatioAtMost(1.0))];
 
-/// Bytes of a response for each of its keys: key, value, and the numbers and tags around them.
+/// The response size per key, in bytes: the key, the value, and their metadata and field tags.
 const RESPONSE_BYTES_A_KEY: f64 = 306.0;
 /// The approximate number of pages that a scan reads. They are an evenly spaced sample, because etcd is slow for each
 /// page.
 const PAGES_OF_A_WALK: u64 = 100;
 const PAGE_KEYS: u64 = 500;
-/// More keys do not fit into the default quota, and are written in transactions to save time.
+/// Larger stores exceed the default quota, and are filled with transactions to save time.
 const SINGLE_PUTS_MAX: u64 = 2_000_000;
 
 fn prepare(run: &mut Run) -> Result<(), String> {
@@ -72,7 +72,7 @@ fn prepare(run: &mut Run) -> Result<(), String> {
     run.load(&command(run, fill)).map(drop)
 }
 
-/// A command of the load generator on the keys of this store.
+/// Appends this store's key count to a load generator command.
 fn command(run: &Run, words: &str) -> String {
     format!("{words} -keys={}", run.scale.keys)
 }

@@ -32,45 +32,45 @@ use super::rates::Rates;
 use super::store::{Programs, Store};
 use super::target::{Target, Want};
 
-/// One measured number.
+/// A single measurement.
 #[derive(Clone, Debug)]
 pub(super) struct Figure {
-    /// What it is, the same for both servers.
+    /// The name of the measurement, which is the same for both servers.
     pub(super) name: String,
-    /// Its unit, for the table.
+    /// The unit shown in the results table.
     pub(super) unit: &'static str,
-    /// The number in that unit.
+    /// The measured value, in `unit`.
     pub(super) value: f64,
 }
 
 /// A workload that runs on both servers.
 pub(super) struct Scenario {
-    /// Its name on the command line and in the JSON.
+    /// The scenario's name on the command line and in the JSON output.
     pub(super) name: &'static str,
-    /// One line for the table.
+    /// A one-line description for the results table.
     pub(super) what: &'static str,
     /// Maximum number of rounds, for scenarios that take minutes.
     pub(super) rounds: u64,
     pub(super) targets: &'static [Target],
-    /// Runs it on one server. What it added before it failed is kept.
+    /// Runs the scenario on one server. Figures recorded before a failure are kept.
     pub(super) run: fn(&mut Run) -> Result<(), String>,
 }
 
 impl Scenario {
-    /// The scenario of that name, in whatever group.
+    /// Finds a scenario by name in any group.
     pub(super) fn named(name: &str) -> Option<&'static Self> {
         GROUPS.iter().flat_map(|group| group.scenarios).find(|scenario| scenario.name == name)
     }
 }
 
-/// Scenarios on one store.
+/// A set of scenarios that share one store.
 pub(super) struct Group {
-    /// Its name on the command line.
+    /// The group's name on the command line.
     pub(super) name: &'static str,
-    /// Loads of many clients. They run only when they are asked for, the servers take turns at each, and the command
-    /// fails when a target is missed.
+    /// Whether this is a many-clients group. Such groups run only on request, and alternate between the servers for
+    /// each scenario. A missed target fails the command.
     pub(super) many_clients: bool,
-    /// Starts the server, if the scenarios do not, and loads what they expect.
+    /// Starts the server, unless the scenarios start it themselves, and loads the data that they expect.
     pub(super) prepare: fn(&mut Run) -> Result<(), String>,
     pub(super) scenarios: &'static [Scenario],
 }
@@ -97,16 +97,16 @@ pub(super) const GROUPS: [Group; 18] = [
     each::GROUP,
 ];
 
-/// The groups that take so long that they run only when they are named.
+/// Long-running groups, which run only when named explicitly.
 pub(super) const LONG: [&str; 1] = [floods::GROUP.name];
 
-/// Whether a scenario is a load of many clients.
+/// Whether a scenario belongs to a many-clients group.
 pub(super) fn has_many_clients(scenario: &str) -> bool {
     let mut groups = GROUPS.iter().filter(|group| group.many_clients);
     groups.any(|group| group.scenarios.iter().any(|one| one.name == scenario))
 }
 
-/// A scenario that runs in each round.
+/// Defines a scenario that runs in every round.
 const fn scenario(
     name: &'static str,
     what: &'static str,
@@ -120,11 +120,11 @@ const fn scenario(
 #[derive(Clone, Debug)]
 pub(super) struct Scale {
     pub(super) rounds: u64,
-    /// Requests of a scenario at saturation.
+    /// The number of requests that a scenario sends at saturation.
     pub(super) requests: u64,
-    /// Keys of the large store.
+    /// The number of keys in the large store.
     pub(super) keys: u64,
-    /// Keys that move to another member.
+    /// The number of keys that are transferred to another member.
     pub(super) moved_keys: u64,
     /// The number of keys in all other stores.
     pub(super) few_keys: u64,
@@ -132,13 +132,13 @@ pub(super) struct Scale {
     pub(super) seconds: u64,
     /// The duration of a phase of the Kubernetes load, which must include compactions and a thousand writes.
     pub(super) kubernetes_seconds: u64,
-    /// Versions that a compaction finds.
+    /// The number of old key versions for a compaction to remove.
     pub(super) old_versions: u64,
-    /// Revisions that resumed watchers are behind.
+    /// The number of revisions that resumed watchers must catch up on.
     pub(super) behind: u64,
-    /// Leases that end in one second.
+    /// The number of leases that expire within the same second.
     pub(super) leases: u64,
-    /// How often the churn overwrites its keys.
+    /// The number of times that the churn scenario overwrites each key.
     pub(super) overwrites: u64,
     /// The number of clients in the many-clients loads. Their other parameters scale with it.
     pub(super) clients: u64,
@@ -146,7 +146,7 @@ pub(super) struct Scale {
     pub(super) flood_seconds: u64,
 }
 
-/// Bounds of absolute size hold for this many keys.
+/// The number of keys that the absolute targets assume.
 const FULL_KEYS: u64 = 1_000_000;
 
 impl Scale {
@@ -176,7 +176,8 @@ impl Scale {
         clients: 500,
         ..Self::FULL
     };
-    /// Finishes within four minutes on an idle machine. Shows that everything works, and where to look closer.
+    /// A reduced scale that finishes within four minutes on an idle machine. It verifies that the scenarios work, and
+    /// shows which results need a closer look.
     pub(super) const SHORT: Self = Self {
         rounds: 1,
         requests: 10_000,
@@ -210,7 +211,7 @@ pub(super) struct Run<'a> {
 }
 
 pub(super) const MEBIBYTE: f64 = 1024.0 * 1024.0;
-/// What follows the names of figures that were taken at the offered rate.
+/// The name suffix for figures measured at the fixed rate that both servers share.
 const AT_RATE: &str = " at 70 %";
 
 impl Run<'_> {
@@ -218,7 +219,7 @@ impl Run<'_> {
         self.figures.push(Figure { name: name.into(), unit, value });
     }
 
-    /// Runs our load generator; the words are its command and flags.
+    /// Runs the load generator. `words` holds its command and flags.
     fn load(&self, words: &str) -> Result<Report, String> {
         let words: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
         load::run(&self.programs.load, self.store.server()?, &words)
@@ -230,7 +231,7 @@ impl Run<'_> {
         load::run_at(&self.programs.load, endpoint, &words)
     }
 
-    /// The figures that every load has, with a suffix for their names.
+    /// Records the figures that every load reports, appending `suffix` to their names.
     fn add_part(&mut self, part: &Part, suffix: &str) {
         let figures = [
             ("throughput", "1/s", part.per_second),

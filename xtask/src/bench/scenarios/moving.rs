@@ -82,7 +82,7 @@ fn moving(run: &mut Run) -> Result<(), String> {
     watched(run, restore, "restore")
 }
 
-/// A snapshot by etcd's client, of either server.
+/// Saves a snapshot of either server with etcdctl.
 fn save(run: &mut Run, to: &Path) -> Result<(), String> {
     let mut client = Command::new(run.programs.servers[ETCD].with_file_name("etcdctl"));
     client.arg(format!("--endpoints={}", run.store.server()?.endpoint));
@@ -94,7 +94,7 @@ fn save(run: &mut Run, to: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// The tool that comes with the server of this turn.
+/// Builds a command for the current server's utility: `etchedutl` or `etcdutl`.
 fn own_tool(run: &Run, words: &[&str], paths: &[(&str, &Path)]) -> Command {
     let tools = ["etchedutl", "etcdutl"];
     let server = usize::from(run.is_etcd);

@@ -1,5 +1,5 @@
-//! Requests for progress beside writes. The apiserver makes them while a read waits until its cache is up to date, so
-//! their responses delay its reads.
+//! Measures watch progress requests during writes. The apiserver sends these requests while a read waits for its cache
+//! to catch up, so their latency adds to the latency of its reads.
 
 use super::super::target::Want::RatioAtMost;
 use super::{Run, Scenario, target};
@@ -12,7 +12,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run,
 };
 
-/// An operation is an answered request for progress here.
+/// In this scenario, an operation is one completed progress request.
 fn run(run: &mut Run) -> Result<(), String> {
     let seconds = run.scale.seconds;
     let keys = run.scale.few_keys;

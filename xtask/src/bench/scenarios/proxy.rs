@@ -63,7 +63,7 @@ impl Proxy {
         Ok(proxy)
     }
 
-    /// A load through the proxy, with the processor time and memory of the proxy.
+    /// Runs a load through the proxy, and measures the proxy's CPU time and memory.
     fn load(&self, run: &Run, words: &str) -> Result<Part, String> {
         let words = format!("{words} -pid={}", self.process.id());
         Ok(run.load_at(&self.address, &words)?.last()?.clone())

@@ -1,4 +1,4 @@
-//! The cost of a cluster that has little or nothing to do.
+//! Measures the resource usage of an idle or lightly loaded cluster.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ pub(super) const GROUP: Group = Group {
     }],
 };
 
-/// etched's Puts last longer than the five minutes between its checkpoints. etcd syncs its store ten times a second.
+/// For etched, the write phase must exceed the five-minute checkpoint interval. A shorter phase is enough for etcd,
+/// which syncs its database ten times a second.
 fn rest(run: &mut Run) -> Result<(), String> {
     let long = if run.is_etcd { 45 } else { 310 };
     let (idle, writing) = if run.scale.is_full() { (30, long) } else { (5, 5) };
@@ -35,7 +36,7 @@ fn rest(run: &mut Run) -> Result<(), String> {
     })
 }
 
-/// Adds what the members need in each second of a load.
+/// Records the members' CPU time and disk writes per second during a load.
 fn cost(
     run: &mut Run,
     name: &str,

@@ -1,4 +1,4 @@
-//! One key a request, on a store of few keys: puts, reads, transactions, leases, events.
+//! Single-key requests on a small store: puts, reads, transactions, leases and watch events.
 
 use super::super::server::bytes_on_disk;
 use super::super::target::Target;
@@ -91,7 +91,7 @@ fn prepare(run: &mut Run) -> Result<(), String> {
     run.load(&command(run, "fill")).map(drop)
 }
 
-/// A command of the load generator on the keys of this store.
+/// Appends this store's key count to a load generator command.
 fn command(run: &Run, words: &str) -> String {
     format!("{words} -keys={}", run.scale.few_keys)
 }

@@ -1,4 +1,4 @@
-//! The time of a first start, and the resource usage of an idle server.
+//! Measures the duration of a first start, and the resource usage of an idle server.
 
 use super::super::server::Memory;
 use super::super::target::Want::AtMost;

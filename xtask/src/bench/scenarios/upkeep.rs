@@ -1,4 +1,4 @@
-//! The size of the store's file, large values, and a new member. Each scenario begins with an empty store.
+//! Scenarios for database file size, large values and adding a member. Each scenario starts with an empty store.
 
 use super::super::target::Target;
 use super::super::target::Want::{AtMostWhenFull, RatioAtLeast, RatioAtMostWhenFull};
@@ -23,7 +23,7 @@ pub(super) const GROUP: Group = Group {
             rounds: 1,
             ..scenario("new-member", "a new member, until it has all keys", NEW_MEMBER, |run| {
                 run.store.start_anew(&[], 1)?;
-                // More transactions than etcd keeps of its log, so that both servers send a snapshot.
+                // Write more transactions than etcd retains in its Raft log, so that both servers send a snapshot.
                 let keys = run.scale.keys;
                 let batch = (run.scale.keys / 20_000).max(1);
                 run.load(&format!("fill -keys={keys} -batch={batch}"))?;
@@ -84,7 +84,8 @@ fn quota(run: &mut Run) -> Result<(), String> {
     Ok(())
 }
 
-/// Half of the keys are deleted. etcd does not shrink, and a short run has too few keys for it.
+/// Deletes half of the keys, and measures requests while the file shrinks. Skipped for etcd, which does not shrink its
+/// file, and in a short run, which has too few keys.
 fn shrink(run: &mut Run) -> Result<(), String> {
     if run.is_etcd || !run.scale.is_full() {
         return Ok(());
@@ -97,8 +98,8 @@ fn shrink(run: &mut Run) -> Result<(), String> {
     run.add_before_and_during(&report)
 }
 
-/// Adds a learner to a single member, and measures until it has the keys that these flags describe. Then ends it, and
-/// removes its data.
+/// Adds a learner to a single-member cluster, and measures until the learner has the keys that the flags in `keys`
+/// describe. Then stops the learner and deletes its data.
 fn new_member(run: &mut Run, keys: &str) -> Result<(), String> {
     let data = run.store.directory().join("new");
     let announce = |peer: &str| run.load(&format!("learner -peer={peer}")).map(drop);
