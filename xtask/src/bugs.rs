@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::tools;
 
-/// Runs the program with these arguments.
+/// Runs `xtask/bugs` with the given arguments.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     tools::require(&[&tools::GO, &tools::PYTHON_WITH_TOML])?;
     tools::run(program(arguments))

@@ -6,9 +6,9 @@
 //!                                  ├── tonic ──> <package>.rs with the services
 //!                                  └── without comments ──> descriptors.binpb
 //! ```
-//! The result is committed: a build of the server then needs neither `protoc` nor a compiler in its
-//! place. The tests here regenerate it and compare; `compat-tests/descriptors` compares
-//! `descriptors.binpb` with the descriptors that etcd's own modules carry.
+//! The output is committed, so building the server needs neither `protoc` nor another protobuf compiler. The tests in
+//! this module regenerate the output and check that it is unchanged. `compat-tests/descriptors` compares
+//! `descriptors.binpb` with the descriptors in etcd's Go modules.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,13 +16,13 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use tonic_prost_build::FileDescriptorSet;
 
-/// The compiled descriptors, among the generated sources.
+/// The name of the compiled descriptor file, which is stored with the generated sources.
 const DESCRIPTORS: &str = "descriptors.binpb";
 
-/// It only imports other files, for users who know etcd's layout. Nothing is generated from it.
+/// This file only imports other files, for users who expect etcd's layout. Nothing is generated from it.
 const RPC: &str = "etcdserverpb/rpc.proto";
 
-/// The directories of the messages with their clients, and of the services.
+/// The output directories: one for messages and clients, and one for services.
 const DIRECTORIES: [&str; 2] = ["crates/proto/src/generated", "crates/api/src/generated"];
 
 /// Services and methods that the server serves without tonic (`docs/decisions/0001-own-grpc-framing.md`).
@@ -54,19 +54,20 @@ fn generate(root: &Path) -> Result<(), String> {
         .compile_fds(descriptors.clone())
         .and_then(|()| generate_services(descriptors.clone(), services))
         .map_err(|error| format!("code generation: {error}"))?;
-    // A comment is no part of the interface: a change of one must not change this file.
+    // Strip comments. They are not part of the interface, so editing one must not change the descriptor file.
     descriptors.file.iter_mut().for_each(|file| file.source_code_info = None);
     let path = out.join(DESCRIPTORS);
     std::fs::write(&path, descriptors.encode_to_vec())
         .map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// The services are not in the proto crate, because nearly all other crates wait for its compilation.
+/// Generates the services outside the proto crate. Nearly every other crate depends on that crate, so it must compile
+/// quickly.
 fn generate_services(mut descriptors: FileDescriptorSet, out: &Path) -> std::io::Result<()> {
     let mut packages = BTreeSet::new();
     for file in &mut descriptors.file {
         packages.insert(file.package().to_owned());
-        // Comments are found by position, which changes here.
+        // Comments are attached by position, and the filtering below changes the positions.
         file.source_code_info = None;
         file.service.retain(|service| !WITHOUT_TONIC.contains(&service.name()));
         for service in &mut file.service {

@@ -1,13 +1,13 @@
 //! `cargo xtask dist`: builds the release artifacts, and installs them on clean systems.
 //!
 //! `packaging/dist` does the work, because Python's standard library can write tar files, zip files and images. Its
-//! first file describes the artifacts, and `--help` lists the options.
+//! `__main__.py` describes the artifacts, and `--help` lists the options.
 
 use std::process::Command;
 
 use crate::tools;
 
-/// Runs the program with these arguments.
+/// Runs `packaging/dist` with the given arguments.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     tools::require(&[&tools::PYTHON])?;
     let mut program = program();
@@ -15,7 +15,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     tools::run(program)
 }
 
-/// The program without arguments. It leaves no compiled files in the repository.
+/// Builds the command without arguments, and stops Python from writing bytecode files to the repository.
 pub(crate) fn program() -> Command {
     let mut program = tools::command(".", "python3", &["packaging/dist"]);
     program.env("PYTHONDONTWRITEBYTECODE", "1");
@@ -28,7 +28,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether there is a Python. If not, it reports that this test is skipped.
+    /// Whether Python is available. If it is not, reports the test as skipped.
     fn has_python(test: &str) -> bool {
         let is_there = tools::require(&[&tools::PYTHON]).is_ok();
         if !is_there {
@@ -39,7 +39,7 @@ mod tests {
         is_there
     }
 
-    /// What the program says when it refuses these arguments.
+    /// Returns the error message with which the program rejects these arguments.
     fn refusal(arguments: &[&str]) -> String {
         let output = program().args(arguments).output().expect("Python runs");
         assert!(!output.status.success(), "{arguments:?}");

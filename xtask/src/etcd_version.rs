@@ -19,7 +19,7 @@ const MARKS: [&str; 6] = [
     "# Where etched may differ from etcd ",
 ];
 const MODULES: [&str; 3] = ["compat-tests", "compat-tests/long/common", "compat-tests/descriptors"];
-/// The modules of the load generator and of the suites. They are not available for each release.
+/// The modules of etcd's load generator and test suites, which are not available for every release.
 const TOOLS: [&str; 2] = ["go.etcd.io/etcd/v3 ", "go.etcd.io/etcd/tests/v3 "];
 
 /// Updates every file that has a different version.
@@ -44,7 +44,7 @@ pub(crate) fn run() -> Result<(), String> {
     Ok(())
 }
 
-/// Files that name another release.
+/// Reports files that mention a different etcd version.
 pub(crate) fn check(files: &[TextFile]) -> Result<Vec<String>, String> {
     let version = version(files)?;
     let other = files.iter().filter(|file| with_version(file, version) != file.text);
@@ -78,7 +78,7 @@ fn with_version(file: &TextFile, version: &str) -> String {
     file.text.split_inclusive('\n').map(line).collect()
 }
 
-/// `line` with `version` instead of the number behind each `mark`.
+/// Returns `line` with the version number after each `mark` replaced by `version`.
 fn replaced(line: &str, mark: &str, version: &str) -> String {
     let mut parts = line.split(mark);
     let mut whole = parts.next().unwrap_or_default().to_owned();

@@ -1,21 +1,21 @@
-//! The project's own commands.
+//! Development commands for this project.
 //!
 //! ```text
-//! cargo xtask test     the main tests, `all` tests, or the stages named
-//! cargo xtask compare  parts of compat-tests, or single tests, on etcd and on etched
+//! cargo xtask test     run the main tests, `all` tests, or the named stages
+//! cargo xtask compare  run suites or single tests from compat-tests against etcd and etched
 //! cargo xtask bench    compare the performance of etched and etcd
-//! cargo xtask fuzz     decoders under libFuzzer
-//! cargo xtask sim      clusters under faults, for longer than the tests do
-//! cargo xtask mutants  whether the tests notice small changes of the code
-//! cargo xtask bugs     whether the tests find known bugs
-//! cargo xtask dist     archives, packages, an image and a wheel for a release
-//! cargo xtask compat   the tables of docs/COMPAT.md from docs/compat.tsv
-//! cargo xtask tidy     project rules that the compiler cannot enforce
+//! cargo xtask fuzz     fuzz the decoders with libFuzzer
+//! cargo xtask sim      simulate clusters with faults, for longer than the tests do
+//! cargo xtask mutants  check that the tests detect small mutations of the code
+//! cargo xtask bugs     check that the tests detect known bugs
+//! cargo xtask dist     build the archives, packages, images and wheel for a release
+//! cargo xtask compat   generate the tables of docs/COMPAT.md from docs/compat.tsv
+//! cargo xtask tidy     check project rules that the compiler cannot enforce
 //! cargo xtask etcd-version   update the etcd version in every file that mentions it
-//! cargo xtask codegen  the messages and services of proto/
+//! cargo xtask codegen  generate the messages and services from proto/
 //! ```
-//! This is a library with an example that runs it, because `cargo install --git` refuses a repository in which several
-//! packages have programs.
+//! xtask is a library that is run through an example, because `cargo install --git` rejects a repository in which
+//! several packages have binaries.
 
 mod bench;
 mod bugs;
@@ -33,7 +33,7 @@ mod tools;
 
 use std::process::ExitCode;
 
-/// Runs the command that the arguments of this process name.
+/// Runs the subcommand given on the command line.
 pub fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let (command, arguments) =
@@ -41,7 +41,7 @@ pub fn main() -> ExitCode {
     let outcome = match command {
         #[cfg(feature = "codegen")]
         "codegen" => codegen::run(),
-        // The alias builds this program again, with the compiler for protobuf.
+        // The `cargo codegen` alias rebuilds xtask with the protobuf compiler included.
         #[cfg(not(feature = "codegen"))]
         "codegen" => tools::run(tools::cargo(&["codegen"])),
         "bench" => bench::run(arguments),
@@ -68,7 +68,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The directory that holds the workspace.
+/// Returns the workspace root.
 fn root() -> std::path::PathBuf {
     let xtask = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     xtask.parent().unwrap_or(xtask).to_owned()

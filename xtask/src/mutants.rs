@@ -1,14 +1,14 @@
-//! `cargo xtask mutants [CRATE...]`: checks that the tests notice small changes of the code.
+//! `cargo xtask mutants [CRATE...]`: checks that the tests detect small mutations of the code.
 //!
-//! The work is done by `xtask/mutants`. Its first file says how, and `--help` lists the options. It is written in Python,
-//! so that its parser for Rust adds nothing to the builds of the project.
+//! `xtask/mutants` does the work. Its `__main__.py` explains the method, and `--help` lists the options. It is written
+//! in Python, so that its Rust parser adds nothing to the project's builds.
 
 use crate::tools;
 
-/// The parser.
+/// The Python packages that parse Rust.
 const LIBRARIES: [&str; 2] = ["tree-sitter==0.27.0", "tree-sitter-rust==0.24.2"];
 
-/// Runs the program with these arguments.
+/// Runs `xtask/mutants` with the given arguments.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     tools::require(&[&tools::PYTHON])?;
     let python = "target/mutants/venv/bin/python";

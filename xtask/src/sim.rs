@@ -1,21 +1,20 @@
 //! `cargo xtask sim [--minutes N | --seeds N]`: simulated clusters with faults, for longer than the gate runs them.
 //!
-//! These are tests that also run in the gate, but optimised, with debug assertions and overflow checks.
-//! A failure names its seed, and
-//! `ETCHED_SEED=... cargo test -p etched-sim --test whole_members simulated` repeats it.
+//! These are the gate's simulation tests, built with optimisation, debug assertions and overflow checks. A failure
+//! prints its seed. To reproduce it, run `ETCHED_SEED=... cargo test -p etched-sim --test whole_members simulated`.
 
 use crate::tools;
 
 /// How long to run.
 #[derive(Debug, PartialEq, Eq)]
 enum Length {
-    /// New seeds, for so many minutes for each test.
+    /// Run each test with new seeds for this many minutes.
     Minutes(u64),
-    /// The seeds from 1 to this one.
+    /// Run the seeds from 1 to this number.
     Seeds(u64),
 }
 
-/// Runs the clusters.
+/// Runs the simulations.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     match length(arguments)? {
         Length::Minutes(minutes) => {

@@ -15,13 +15,13 @@ pub(crate) fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| crate::root().join("target"), PathBuf::from)
 }
 
-/// The server that is measured: `ETCHED_BIN`, or what the release build makes.
+/// Returns the server binary to benchmark: `ETCHED_BIN`, or else the release build.
 pub(crate) fn etched() -> PathBuf {
     std::env::var_os("ETCHED_BIN")
         .map_or_else(|| target().join("release").join("etched"), PathBuf::from)
 }
 
-/// Where the Go programs are built.
+/// Returns the output directory for the Go binaries.
 pub(crate) fn etcd_directory() -> PathBuf {
     target().join("compat").join("etcd")
 }
@@ -32,7 +32,7 @@ pub(crate) struct Tool {
     advice: &'static str,
 }
 
-/// The C compiler, for some libraries.
+/// The C compiler, which some dependencies need.
 pub(crate) const CC: Tool = Tool {
     probe: &["cc", "--version"],
     advice: "install a C compiler: `apt-get install gcc libc6-dev` or `dnf install gcc`",
@@ -47,17 +47,17 @@ pub(crate) const GO: Tool = Tool {
     probe: &["go", "-C", "compat-tests", "list", "-m"],
     advice: "install Go 1.26: `snap install go --classic`, `dnf install golang`, or see https://go.dev/dl",
 };
-/// Python, for its own clients and the suite's runner.
+/// Python, for the Python client tests and the test suite runner.
 pub(crate) const PYTHON: Tool = Tool {
     probe: &["python3", "-c", "import sys, venv, ensurepip; assert sys.version_info >= (3, 10)"],
     advice: "install Python 3.10 or newer with venv: `apt-get install python3-venv` or `dnf install python3`",
 };
-/// A Python that reads TOML.
+/// A Python version that includes a TOML parser.
 pub(crate) const PYTHON_WITH_TOML: Tool = Tool {
     probe: &["python3", "-c", "import tomllib"],
     advice: "this command needs Python 3.11 or newer",
 };
-/// The programs with which tests start other programs.
+/// The util-linux tools that tests use to launch other programs.
 pub(crate) const UTIL_LINUX: Tool = Tool {
     probe: &["setpriv", "script", "--version"],
     advice: "install util-linux: `apt-get install util-linux bsdutils` or `dnf install util-linux util-linux-script`",
@@ -69,12 +69,12 @@ pub(crate) fn has_namespaces() -> bool {
     command(".", "unshare", &probe).output().is_ok_and(|output| output.status.success())
 }
 
-/// A command that counts as a test which was skipped for a missing capability.
+/// Returns a command that reports a test as skipped because of a missing capability.
 pub(crate) fn skip(test: &str, capability: &str) -> Command {
     command(".", "echo", &[&format!("--- SKIP: {test}: [needs {capability}]")])
 }
 
-/// Fails with one line for every tool that does not answer.
+/// Fails if any tool is unavailable, with one line of advice per tool.
 pub(crate) fn require(tools: &[&Tool]) -> Result<(), String> {
     let missing: Vec<String> = tools.iter().filter_map(|tool| tool.complaint()).collect();
     if missing.is_empty() { Ok(()) } else { Err(missing.join("\n")) }
@@ -97,7 +97,7 @@ impl Tool {
     }
 }
 
-/// A package of conda-forge, which micromamba installs when a test needs it.
+/// A conda-forge package, which micromamba installs when a test needs it.
 pub(crate) struct Conda {
     name: &'static str,
     version: &'static str,
@@ -107,26 +107,26 @@ pub(crate) struct Conda {
     parts: &'static [&'static str],
 }
 
-/// The check of GitHub's workflow files.
+/// The linter for GitHub workflow files.
 pub(crate) const ACTIONLINT: Conda =
     Conda { name: "actionlint", version: "1.7.12", program: "actionlint", parts: &[] };
-/// The check of `deny.toml`.
+/// The tool that enforces `deny.toml`.
 pub(crate) const CARGO_DENY: Conda =
     Conda { name: "cargo-deny", version: "0.19.0", program: "cargo-deny", parts: &[] };
-/// The shell zsh, for its completion script.
+/// zsh, for testing its completion script.
 pub(crate) const ZSH: Conda = Conda { name: "zsh", version: "5.9", program: "zsh", parts: &[] };
-/// The shell fish, for its completion script.
+/// fish, for testing its completion script.
 pub(crate) const FISH: Conda =
     Conda { name: "fish", version: "4.6.0", program: "fish", parts: &[] };
-/// A Rust with the standard libraries for macOS on arm64 and for Windows. conda-forge lacks the first one for the
-/// project's own version.
+/// A Rust toolchain with the standard libraries for macOS on arm64 and for Windows. conda-forge does not provide the
+/// macOS library for the project's own Rust version.
 pub(crate) const RUST_FOR_OTHER_SYSTEMS: Conda = Conda {
     name: "rust",
     version: "1.96.0",
     program: "cargo",
     parts: &[RUST_STD_HOST, "rust-std-aarch64-apple-darwin", "rust-std-x86_64-pc-windows-msvc"],
 };
-/// The last Rust for which conda-forge has the standard library for macOS on amd64.
+/// The latest Rust version for which conda-forge provides the standard library for macOS on amd64.
 pub(crate) const RUST_FOR_MACOS_AMD64: Conda = Conda {
     name: "rust",
     version: "1.94.0",
@@ -144,12 +144,13 @@ impl Conda {
         target().join("compat").join(format!("{}-{}", self.name, self.version))
     }
 
-    /// Where the program is after the installation.
+    /// Returns the path of the installed program.
     pub(crate) fn program(&self) -> PathBuf {
         self.directory().join("bin").join(self.program)
     }
 
-    /// The commands that install the package: none if it is there. `None` if it cannot be installed on this machine.
+    /// Returns the commands that install the package. The list is empty if the package is already installed. Returns
+    /// `None` if it cannot be installed on this machine.
     pub(crate) fn installation(&self) -> Option<Vec<Command>> {
         let has = |part: &&str| {
             let target = part.trim_start_matches("rust-std-");
@@ -167,7 +168,8 @@ impl Conda {
         Some(vec![install])
     }
 
-    /// The commands that install the program and run it. Without micromamba, one that counts as a skipped test.
+    /// Returns the commands that install and run the program. Without micromamba, returns a command that reports a
+    /// skipped test.
     pub(crate) fn run(&self, arguments: &[&str]) -> Vec<Command> {
         let Some(mut commands) = self.installation() else {
             return vec![skip(self.program, "micromamba")];
@@ -177,7 +179,7 @@ impl Conda {
     }
 }
 
-/// A command in a directory of the workspace.
+/// Builds a command that runs in a directory of the workspace.
 pub(crate) fn command(directory: &str, program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).current_dir(crate::root().join(directory));
@@ -202,7 +204,7 @@ pub(crate) fn cargo(arguments: &[&str]) -> Command {
     command(".", &cargo, arguments)
 }
 
-/// `go build` of a package that the module in compat-tests requires.
+/// Builds a `go build` command for a package that the compat-tests module requires.
 pub(crate) fn go_build(package: &str, to: &Path) -> Command {
     let mut build = command("compat-tests", "go", &["build", "-o"]);
     build.arg(to).arg(package);

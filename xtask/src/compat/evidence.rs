@@ -1,16 +1,17 @@
-//! Which tests there are, and whether those of a row show what it says.
+//! Indexes the tests, and checks that the tests listed in a row support the row's claim.
 
 use std::collections::HashMap;
 
 use super::table::{Row, Table};
 use crate::tidy::TextFile;
 
-/// Tables whose names a test has to say. Commands are put together from words.
+/// The tables whose row names must appear in a test's source. Commands are exempt, because tests assemble them from
+/// separate words.
 const NAMED: [&str; 6] = ["calls", "routes", "endpoints", "flags", "gates", "proxies"];
-/// What a case of etcd's own suite is called here, before its name.
+/// The name prefix for cases from etcd's own test suite.
 const SUITE: &str = "common/";
 
-/// Tests by their names, each with the text that it is: its own, and that of what it names in its file.
+/// Maps each test name to its source text, including the items in the same file that the test refers to.
 pub(super) struct Tests(HashMap<String, Vec<String>>);
 
 impl Tests {
@@ -25,7 +26,7 @@ impl Tests {
         Self(tests)
     }
 
-    /// What is wrong with a row.
+    /// Returns the problems with a row.
     pub(super) fn judge(&self, table: &Table, row: &Row) -> Vec<String> {
         let missing = row.tests.iter().filter(|test| !self.0.contains_key(*test));
         let mut wrong: Vec<_> = missing.map(|test| format!("no test is called {test}")).collect();
@@ -38,7 +39,7 @@ impl Tests {
             let texts: Vec<_> =
                 row.tests.iter().filter_map(|test| self.0.get(test)).flatten().collect();
             let unsaid = table.names(row).into_iter();
-            // The tests of the gateway put its prefix before all their paths.
+            // The JSON gateway's tests add the `/v3/` prefix to their paths separately.
             let unsaid = unsaid.filter(|name| {
                 let name = name.strip_prefix("/v3/").unwrap_or(name);
                 !texts.iter().any(|text| says(text, name))
@@ -49,7 +50,8 @@ impl Tests {
     }
 }
 
-/// The tests of a file, with all that belongs to them. What they name in other files does not: it serves many.
+/// Returns each test in a file, with its source and that of the items it refers to. Items in other files are excluded,
+/// because many tests share them.
 fn tests_of(file: &TextFile, items: &[Item<'_>]) -> Vec<(String, String)> {
     if file.path == "compat-tests/long/common/cases.txt" {
         let passed = file.text.lines().filter_map(|line| line.strip_prefix("pass "));
@@ -66,7 +68,7 @@ fn tests_of(file: &TextFile, items: &[Item<'_>]) -> Vec<(String, String)> {
     items.iter().filter(|item| item.is_test).map(whole).collect()
 }
 
-/// A function, a constant or the like.
+/// A source item, such as a function or constant.
 #[derive(Debug, PartialEq)]
 struct Item<'a> {
     names: Vec<&'a str>,
@@ -74,7 +76,8 @@ struct Item<'a> {
     text: &'a str,
 }
 
-/// Cut where a line begins another one, no deeper than this one: good enough for what formatters leave.
+/// Splits a file into items. An item ends where another begins at the same or a lower indentation, which is accurate
+/// enough for formatted code.
 fn items(file: &TextFile) -> Vec<Item<'_>> {
     let language = match file.path.rsplit('.').next() {
         Some("go") if file.path.ends_with("_test.go") => Language::Go,
@@ -119,7 +122,7 @@ enum Language {
 }
 
 impl Language {
-    /// Whether the line ends what stands before it.
+    /// Whether the line starts a new item, and so ends the previous one.
     fn begins(self, head: &str) -> bool {
         let words: &[&str] = match self {
             Self::Rust => &[
@@ -146,7 +149,8 @@ impl Language {
         words.iter().any(|word| head.starts_with(word))
     }
 
-    /// What the line begins is called; a list of variables of Go by none of its names, which stand below.
+    /// Returns the names that the line declares. A Go `var (...)` block yields none, because its names are on later
+    /// lines.
     fn names(self, head: &str) -> Vec<&str> {
         let words: &[&str] = match self {
             Self::Rust => &["fn ", "const ", "static ", "macro_rules! "],
@@ -157,11 +161,11 @@ impl Language {
             .iter()
             .fold(head, |head, word| head.strip_prefix(word).unwrap_or(head));
         let Some(rest) = words.iter().find_map(|word| head.strip_prefix(word)) else {
-            // A table of python's.
+            // A Python assignment, such as a table of test cases.
             let name = head.split_once(" = ").map(|(name, _)| name);
             return name.filter(|_| self == Self::Python).into_iter().collect();
         };
-        // A method of Go's is called by its name behind the receiver's.
+        // In a Go method, the name follows the receiver.
         let rest = rest
             .strip_prefix('(')
             .and_then(|rest| rest.split_once(") "))
@@ -179,13 +183,13 @@ impl Language {
     }
 }
 
-/// Whether `name` stands in the text and is not part of a longer one.
+/// Whether `name` occurs in the text as a whole word.
 fn says(text: &str, name: &str) -> bool {
     let part = |c: char| c.is_alphanumeric() || c == '_' || c == '-';
     text.match_indices(name).any(|(at, _)| {
         let before = text[..at].chars().next_back();
         let after = text[at + name.len()..].chars().next();
-        // Dashes stand before flags.
+        // Allow a leading dash, so that flags match.
         !before.is_some_and(|c| part(c) && c != '-') && !after.is_some_and(part)
     })
 }

@@ -1,14 +1,15 @@
-//! What the sources know of etcd's surface: all of it has a row, and every row stands for something.
+//! Finds the parts of etcd's interface that the sources define. Each part must have a row, and each row must match a
+//! part.
 
 use std::collections::BTreeSet;
 
 use super::table::Table;
 use crate::tidy::TextFile;
 
-/// Services that are in no `.proto` file here.
+/// Services that are not defined in this repository's `.proto` files.
 const FOREIGN: [&str; 1] = ["grpc.health.v1.Health"];
 
-/// Sentences about what has no row, and about rows of nothing.
+/// Reports names that have no row, and rows that match nothing in the sources.
 pub(super) fn without_row(files: &[TextFile], tables: &[Table]) -> Vec<String> {
     let mut failures = Vec::new();
     let mut compare = |table: &str, wanted: BTreeSet<String>| {
@@ -31,7 +32,7 @@ pub(super) fn without_row(files: &[TextFile], tables: &[Table]) -> Vec<String> {
     failures
 }
 
-/// Names of a table; those of calls with their service.
+/// Returns the names in a table's rows. RPC names include their service.
 fn rows_of(tables: &[Table], name: &str) -> BTreeSet<String> {
     let Some(table) = tables.iter().find(|table| table.name == name) else {
         return BTreeSet::new();
@@ -47,7 +48,7 @@ fn rows_of(tables: &[Table], name: &str) -> BTreeSet<String> {
     names.filter(|name| !name.is_empty()).collect()
 }
 
-/// The methods of the `.proto` files.
+/// Returns the methods defined in the `.proto` files.
 fn calls(files: &[TextFile]) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for file in files.iter().filter(|file| file.path.ends_with(".proto")) {
@@ -64,14 +65,14 @@ fn calls(files: &[TextFile]) -> BTreeSet<String> {
     found
 }
 
-/// What stands in quotes at the beginning of lines that begin so.
+/// For each line of `path` that starts with `begin`, returns the text up to the next quote, prefixed with `keep`.
 fn quoted(files: &[TextFile], path: &str, begin: &str, keep: &str) -> BTreeSet<String> {
     let text = files.iter().find(|file| file.path == path).map_or("", |file| file.text.as_str());
     let rests = text.lines().filter_map(|line| line.strip_prefix(begin)?.split('"').next());
     rests.map(|rest| format!("{keep}{rest}")).collect()
 }
 
-/// Flags of that kind, from the facts that a test holds the flags to.
+/// Returns the flags of the given kind from `flag_facts.tsv`, which a test keeps in sync with the real flags.
 fn flags(files: &[TextFile], kind: &str) -> BTreeSet<String> {
     let path = "crates/etched/tests/flag_facts.tsv";
     let text = files.iter().find(|file| file.path == path).map_or("", |file| file.text.as_str());
@@ -79,7 +80,7 @@ fn flags(files: &[TextFile], kind: &str) -> BTreeSet<String> {
     lines.filter_map(|line| line.split('\t').next()).map(str::to_owned).collect()
 }
 
-/// Flags of the commands `gateway` and `grpc-proxy`, from the rows of their tables.
+/// Returns the flags of the `gateway` and `grpc-proxy` commands, from their declaration tables.
 fn proxy_flags(files: &[TextFile]) -> BTreeSet<String> {
     let own = files.iter().filter(|file| file.path.starts_with("crates/etched/src/proxies/"));
     let rows = own.flat_map(|file| file.text.lines()).filter_map(|line| line.split_once(" = \""));
@@ -90,7 +91,7 @@ fn proxy_flags(files: &[TextFile]) -> BTreeSet<String> {
         .collect()
 }
 
-/// The gates that etcd has too, from the rows of their table.
+/// Returns the feature gates that etcd also has, from their declaration table.
 fn gates(files: &[TextFile]) -> BTreeSet<String> {
     let lines = quoted(files, "crates/member/src/state/gate.rs", "    ", "");
     let rows =
@@ -98,7 +99,8 @@ fn gates(files: &[TextFile]) -> BTreeSet<String> {
     rows.map(|(name, _)| name).chain(["AllAlpha", "AllBeta"]).map(str::to_owned).collect()
 }
 
-/// Names of metrics in the server's sources. A few are put together there; a test on both servers sees those.
+/// Returns the metric names in the server's sources. A few names are built at run time and are not found here; a test
+/// against both servers covers those.
 fn metrics(files: &[TextFile]) -> BTreeSet<String> {
     let directories = [
         "crates/metrics/src/",

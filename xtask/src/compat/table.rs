@@ -19,7 +19,7 @@ pub(super) struct Table {
 pub(super) struct Row {
     /// The cells of all columns except the last.
     pub(super) cells: Vec<String>,
-    /// Names of tests.
+    /// The names of the tests that cover this row.
     pub(super) tests: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ impl Table {
         state.map_or("", |place| row.cells[place].as_str())
     }
 
-    /// The table as the document shows it, or an empty string if no row differs from etcd.
+    /// Renders the table for the document. Returns an empty string if no row differs from etcd.
     ///
     /// Test names and the long lists of metric names stay in the data file.
     pub(super) fn markdown(&self) -> String {
@@ -79,7 +79,7 @@ impl Table {
     }
 }
 
-/// The tables of the data file.
+/// Parses the data file into tables.
 ///
 /// # Errors
 /// Names the first malformed line.

@@ -1,7 +1,7 @@
-//! How much code the inputs of a target have reached.
+//! Measures how much code a fuzz target's inputs have covered.
 //!
-//! The code of a target is each function that it has entered, except those of tests. The compiler divides a function into
-//! regions, which always run as a whole.
+//! Coverage is measured over every function that the target has entered, excluding test code. The compiler divides each
+//! function into regions, and a region always runs as a whole.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,15 +11,15 @@ use serde_json::Value;
 
 use super::output;
 
-/// The code of one target.
+/// The region coverage of one target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Coverage {
     pub(super) regions: usize,
     pub(super) reached: usize,
 }
 
-/// Reads the counters that a test program has left in a directory. Lists the regions that were not reached in the file
-/// `not-reached` there.
+/// Reads the coverage counters that a test binary wrote to `directory`, and lists the uncovered regions in the file
+/// `not-reached` in that directory.
 pub(super) fn measure(program: &Path, directory: &Path, llvm: &Path) -> Result<Coverage, String> {
     let profile = directory.join("profile");
     let mut merge = Command::new(llvm.join("bin/llvm-profdata"));
@@ -36,7 +36,8 @@ pub(super) fn measure(program: &Path, directory: &Path, llvm: &Path) -> Result<C
     Ok(Coverage { regions: regions.len(), reached: regions.len() - missed.len() })
 }
 
-/// Whether each region was reached, by its file, line and column. A generic function is listed once for each use.
+/// Maps each region, identified by file, line and column, to whether it was reached. The export lists a generic
+/// function once per instantiation.
 fn regions(export: &Value) -> BTreeMap<(&str, u64, u64), bool> {
     fn list(value: &Value) -> &[Value] {
         value.as_array().map_or(&[], Vec::as_slice)

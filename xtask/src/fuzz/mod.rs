@@ -1,13 +1,13 @@
-//! `cargo xtask fuzz [--minutes N] [TARGET...]`: libFuzzer gives input to the decoders, guided by the code it reaches.
+//! `cargo xtask fuzz [--minutes N] [TARGET...]`: runs coverage-guided fuzzing of the decoders with libFuzzer.
 //!
 //! ```text
 //! cargo xtask fuzz                        each target for a minute
 //! cargo xtask fuzz --minutes 30 segments  those whose name begins with `fuzzed_segments`, half an hour each
 //! ```
-//! A target is any test whose name begins with `fuzzed_`; `crates/fuzz` drives it. Overflows and debug assertions count as
-//! failures. A failing input is written below `target/fuzz`: correct the code, and move the input into the `corpus` of its
-//! crate. The number of inputs and the coverage of each target are added to `docs/fuzz.tsv`. Only the crates of the named
-//! targets are built.
+//! A target is any test whose name begins with `fuzzed_`; `crates/fuzz` drives it. Overflows and debug assertions count
+//! as failures. A failing input is saved under `target/fuzz`. After fixing the bug, move the input to the crate's
+//! `corpus` directory. Each target's input count and coverage are recorded in `docs/fuzz.tsv`. Only the crates that
+//! contain the selected targets are built.
 
 mod coverage;
 mod record;
@@ -22,13 +22,13 @@ use serde_json::Value;
 use crate::tools;
 use record::Row;
 
-/// How names of targets begin.
+/// The name prefix of fuzz targets.
 const PREFIX: &str = "fuzzed_";
 
-/// One test.
+/// A fuzz target, which is a single test.
 struct Target {
     program: PathBuf,
-    /// The directory of its crate.
+    /// The directory of the crate that contains the test.
     directory: PathBuf,
     /// The test's name, including its module path.
     test: String,
@@ -72,7 +72,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
-/// The directory of LLVM, in the version that the compiler uses: other versions cannot read its counters.
+/// Returns the directory of the LLVM version that the compiler uses. Other versions cannot read its coverage counters.
 fn llvm() -> Result<PathBuf, String> {
     let told = output(&mut tools::command(".", "rustc", &["-vV"]))?;
     let version = told.lines().find_map(|line| line.strip_prefix("LLVM version: "));
@@ -89,7 +89,7 @@ fn llvm() -> Result<PathBuf, String> {
     }
 }
 
-/// The files that have the targets, one in each line.
+/// Returns the files that contain the targets, one per line.
 fn files(filters: &[String]) -> Result<String, String> {
     let search = |filter: &String| {
         let words = ["grep", "--untracked", "-lF", &format!("fn {filter}"), "crates"];
@@ -99,7 +99,7 @@ fn files(filters: &[String]) -> Result<String, String> {
     filters.iter().map(search).collect()
 }
 
-/// The arguments with which cargo builds the tests in these files.
+/// Returns the cargo arguments that build the tests in these files.
 fn packages(files: &str) -> BTreeSet<String> {
     let mut arguments = BTreeSet::new();
     for file in files.lines() {
@@ -111,7 +111,7 @@ fn packages(files: &str) -> BTreeSet<String> {
     arguments
 }
 
-/// Builds the tests. Returns each program, and the directory of its crate.
+/// Builds the tests, and returns each test binary with its crate's directory.
 fn build(packages: &BTreeSet<String>, llvm: &Path) -> Result<Vec<(PathBuf, PathBuf)>, String> {
     let mut cargo = tools::cargo(&["test", "--profile", "sim", "--no-run"]);
     cargo.args(packages).arg("--message-format=json-render-diagnostics");
@@ -144,15 +144,15 @@ impl Target {
     }
 }
 
-/// The number of inputs, from libFuzzer's last lines.
+/// Parses the number of executed inputs from libFuzzer's final statistics.
 fn inputs(said: &str) -> Option<u64> {
     let mut lines = said.lines();
     lines.find_map(|line| line.strip_prefix("stat::number_of_executed_units:"))?.trim().parse().ok()
 }
 
-/// What a command prints.
+/// Runs a command, and returns its standard output.
 fn output(command: &mut Command) -> Result<String, String> {
-    // Otherwise each instrumented program leaves a file in its directory.
+    // Otherwise each instrumented binary leaves a profile in its working directory.
     command.env("LLVM_PROFILE_FILE", tools::target().join("fuzz/unused-counters"));
     let ended = command.stderr(Stdio::inherit()).output();
     match ended.map_err(|error| format!("{command:?}: {error}"))? {

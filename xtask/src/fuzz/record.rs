@@ -1,4 +1,4 @@
-//! `docs/fuzz.tsv`: for each target, the inputs of all runs and the coverage of the last one.
+//! Maintains `docs/fuzz.tsv`, which records each target's total input count and the coverage of its latest run.
 
 use std::collections::BTreeMap;
 

@@ -1,20 +1,20 @@
-//! Keeps the lines about failures, so that they stand at the end of the output too: a long record may be
-//! cut, and then its end must say what failed.
+//! Collects failure reports, so that they can be repeated at the end of the output. A long log may be truncated, so its
+//! end must show what failed.
 
 use std::collections::VecDeque;
 
-/// How many lines of a report are shown at once.
+/// The maximum number of lines of a failure report that are printed immediately.
 const SHOWN_EACH: usize = 60;
-/// How many lines are kept from a report on, with its first.
+/// The maximum number of lines kept from each report, including its first line.
 const LINES_EACH: usize = 12;
-/// How many lines are kept for one stage.
+/// The maximum number of lines kept for one stage.
 const LINES_AT_MOST: usize = 100;
 
-/// What the programs of one stage said about failures.
+/// The failure reports from one stage's commands.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     kept: Vec<String>,
-    /// How many lines have come since the last report began.
+    /// The number of lines since the current report began.
     since_report: Option<usize>,
     last_lines: VecDeque<String>,
 }
@@ -41,15 +41,15 @@ impl Failures {
         is_shown
     }
 
-    /// Keeps a text for the summary.
+    /// Saves text for the summary.
     pub(super) fn keep(&mut self, text: &str) {
         if self.kept.len() < LINES_AT_MOST {
             self.kept.push(text.to_owned());
         }
     }
 
-    /// Ends the current report. Returns the command's last lines that were not shown: they are all there is if it fails
-    /// without a report.
+    /// Ends the current report, and returns the command's last lines that were not shown. Those lines are the only
+    /// evidence if the command fails without a report.
     pub(super) fn end_command(&mut self) -> String {
         self.since_report = None;
         Vec::from(std::mem::take(&mut self.last_lines)).join("\n")
@@ -60,7 +60,7 @@ impl Failures {
     }
 }
 
-/// True for the first line of a report, as Go, cargo and the programs of compat-tests begin it.
+/// Whether the line starts a failure report from Go, cargo or a program in compat-tests.
 fn is_report(line: &str) -> bool {
     let line = line.trim_start();
     let of_cargo = line.starts_with("---- ") && line.ends_with(" stdout ----");
@@ -68,7 +68,7 @@ fn is_report(line: &str) -> bool {
         || ["FAIL ", "fail  ", "--- FAIL: ", "error"].iter().any(|start| line.starts_with(start))
 }
 
-/// True for a line with which a runner goes on to other tests.
+/// Whether the line shows that the runner has moved on to other tests.
 fn is_progress(line: &str) -> bool {
     let starts = ["-- ", "--- PASS: ", "=== RUN ", "ok  ", "pass ", "test result: "];
     starts.iter().any(|start| line.starts_with(start))

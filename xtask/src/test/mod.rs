@@ -1,4 +1,4 @@
-//! `cargo xtask test [--strict] [gate | all | STAGE...]`: runs stages one at a time, and prints their sum.
+//! `cargo xtask test [--strict] [gate | all | STAGE...]`: runs stages one at a time, and prints the totals.
 //!
 //! A stage's totals are read from the output of its commands. A failure does not stop the run, unless the server does not
 //! compile. With `--strict`, a test fails if the machine lacks something that it needs.
@@ -19,8 +19,8 @@ use runner::{Job, Outcome};
 use skips::Allowed;
 use stages::{Build, STAGES, Set, Stage};
 
-/// `cargo xtask compare`: builds the programs without optimisation, and passes its arguments to `compat-tests/run`. A
-/// `--server` among them names another build.
+/// `cargo xtask compare`: makes a debug build, and passes the arguments to `compat-tests/run`. A `--server` argument
+/// selects a different build.
 pub(crate) fn compare(arguments: &[String]) -> Result<(), String> {
     tools::require(&[&tools::GO, &tools::PYTHON])?;
     let mut compare = Command::new(crate::root().join("compat-tests/run"));
@@ -32,7 +32,7 @@ pub(crate) fn compare(arguments: &[String]) -> Result<(), String> {
     tools::run(compare)
 }
 
-/// Runs the stages that the arguments name.
+/// Runs the stages selected by the arguments.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let (strict, names): (Vec<&str>, Vec<&str>) =
         arguments.iter().map(String::as_str).partition(|word| *word == "--strict");
@@ -46,16 +46,16 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     if sum.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
 }
 
-/// The commands of the gate that start our programs, for `cargo xtask bugs`.
+/// Returns the gate's commands that start our binaries, for `cargo xtask bugs`.
 pub(crate) fn commands_of_gate() -> Vec<Command> {
     let with_programs = |stage: &&Stage| stage.set <= Set::Gate && stage.build != Build::Nothing;
     STAGES.iter().filter(with_programs).flat_map(|stage| (stage.commands)()).collect()
 }
 
-/// The name of the jobs that compile our programs.
+/// The name of the jobs that compile our binaries.
 const BUILD: &str = "build";
 
-/// A job for each stage. Each build comes before the first stage that needs it.
+/// Returns one job per stage, with each build job placed before the first stage that needs it.
 fn jobs(chosen: &[&Stage], is_strict: bool, is_all: bool) -> Vec<Job> {
     let mut jobs = Vec::new();
     let mut built = Vec::new();

@@ -11,7 +11,7 @@ pub(super) fn path() -> PathBuf {
     crate::tools::target().join("test.log")
 }
 
-/// Replaces the file of the previous run.
+/// Creates the log file, replacing the previous run's log.
 pub(super) fn open() -> Result<(), String> {
     let file = std::fs::create_dir_all(crate::tools::target()).and_then(|()| File::create(path()));
     let file = file.map_err(|error| format!("cannot create {}: {error}", path().display()))?;
@@ -19,7 +19,7 @@ pub(super) fn open() -> Result<(), String> {
     Ok(())
 }
 
-/// A line that the file does not take is shown in any case.
+/// Logs a line, and prints it if `is_shown` is set or the log cannot be written.
 pub(super) fn line(stage: &str, text: &str, is_shown: bool) {
     let line = format!("{stage:8}| {text}\n");
     let is_logged = LOG.get().is_some_and(|mut file| file.write_all(line.as_bytes()).is_ok());

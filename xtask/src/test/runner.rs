@@ -24,13 +24,13 @@ pub(super) struct Job {
     pub(super) allowed: Allowed,
 }
 
-/// What one stage did.
+/// The result of one stage.
 #[derive(Default)]
 pub(super) struct Outcome {
     pub(super) name: &'static str,
     pub(super) totals: Totals,
     pub(super) failures: Failures,
-    /// For each command that has failed: how to repeat it.
+    /// Instructions for rerunning each failed command.
     pub(super) hints: Vec<String>,
     pub(super) skips: Vec<Skip>,
     pub(super) spent: Duration,
@@ -59,8 +59,8 @@ impl Job {
 }
 
 impl Outcome {
-    /// Runs a command, and counts what it says. A command that fails without counting a failure is one failure. So is
-    /// each skipped test that is not allowed.
+    /// Runs a command, and adds up the results that it reports. A command that fails without reporting a failed test
+    /// counts as one failure, and so does each skip that is not allowed.
     fn count(&mut self, command: Command, allowed: Allowed) {
         let shown = shown(&command);
         let began = Instant::now();
@@ -104,7 +104,8 @@ impl Outcome {
                 named += 1;
             }
         }
-        // The runner of etcd's suite prints no names. It fails by itself for a case that its lists do not name.
+        // The runner for etcd's suite does not print the names of skipped tests. It does its own check, and fails on
+        // any case that is missing from its lists.
         if !self.name.starts_with("common") && tally.totals().skipped > named {
             self.fail("a test without a name was skipped");
         }
@@ -119,12 +120,13 @@ impl Outcome {
     }
 }
 
-/// Whether cargo or `compat-tests/run` reports its progress in this line.
+/// Whether the line is a progress message from cargo or `compat-tests/run`.
 fn is_progress(line: &str) -> bool {
     ["-- ", "   Compiling ", "     Running "].iter().any(|start| line.starts_with(start))
 }
 
-/// The processor time of a command and of the processes that it has waited for. Linux keeps it until `wait`.
+/// Returns the CPU time of a command and of the children that it has waited for. Linux keeps this data until `wait` is
+/// called.
 fn processor_time(child: &Child) -> Option<Duration> {
     let status = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).ok()?;
     // The fields utime, stime, cutime and cstime, in hundredths of a second.
@@ -133,16 +135,16 @@ fn processor_time(child: &Child) -> Option<Duration> {
     Some(Duration::from_millis(10 * ticks?))
 }
 
-/// Starts a command. Its errors go the same way as its output.
+/// Starts a command, with stdout and stderr sent to the same pipe.
 fn start(mut command: Command) -> std::io::Result<(Child, PipeReader)> {
     let (output, input) = std::io::pipe()?;
     command.stderr(input.try_clone()?);
-    // The pipe ends only when `command`, which holds our ends of it, is dropped.
+    // The reader sees EOF only after `command`, which holds our write ends of the pipe, is dropped.
     let child = command.stdin(Stdio::null()).stdout(input).spawn()?;
     Ok((child, output))
 }
 
-/// A line for a shell that runs the command with its directory and its variables.
+/// Returns a shell command line that reruns the command with the same directory and environment variables.
 fn repetition(command: &Command) -> String {
     let quote = |word: &OsStr| format!("'{}'", word.to_string_lossy().replace('\'', r"'\''"));
     let directory =

@@ -1,10 +1,10 @@
-//! Reads which tests were skipped, and decides whether that is allowed.
+//! Detects skipped tests, and decides whether each skip is allowed.
 //!
-//! A skipped test names what it lacks as `[needs CAPABILITY]`. Any other skip is a failure.
+//! A skipped test must name its missing prerequisite as `[needs CAPABILITY]`. Any other skip is a failure.
 
 use std::collections::VecDeque;
 
-/// What only `cargo xtask test all` builds.
+/// The capabilities that only `cargo xtask test all` builds.
 const OF_ALL: [&str; 3] = ["etcd-3.8", "kubernetes-1.37", "$ETCHED_OLD_BIN"];
 
 /// A test that did not run.
@@ -17,7 +17,7 @@ pub(super) struct Skip {
 /// Finds the skipped tests in the output of a runner.
 #[derive(Default)]
 pub(super) struct Skips {
-    /// `go test` prints the reason of a skip before the name of the test.
+    /// Recent skip reasons. `go test` prints the reason before the test's name.
     reasons: VecDeque<String>,
 }
 
@@ -34,28 +34,28 @@ impl Skips {
     }
 }
 
-/// The name of the test that this line of a runner reports as skipped.
+/// Returns the test's name if the line reports a skipped test.
 fn reported(line: &str) -> Option<&str> {
     let line = line.trim_start();
     if let Some(name) = line.strip_prefix("test ") {
         return name.split_once(" ... ignored").map(|(name, _)| name);
     }
     let name = line.strip_prefix("--- SKIP: ").or_else(|| line.strip_prefix("SKIP "))?;
-    // Go's time, or a reason, may follow.
+    // The name may be followed by Go's elapsed time, or by a reason.
     [" (", ": "].iter().fold(name, |name, end| name.split(end).next().unwrap_or(name)).into()
 }
 
-/// Which capabilities may be missing. A variable that starts a long run may always be missing.
+/// The capabilities that may be missing. An environment variable that enables a long run may always be missing.
 #[derive(Clone, Copy)]
 pub(super) struct Allowed {
-    /// Root, namespaces and programs.
+    /// Whether root access, namespaces and external programs may be missing.
     pub(super) of_machine: bool,
-    /// What only `cargo xtask test all` builds.
+    /// Whether the capabilities that only `cargo xtask test all` builds may be missing.
     pub(super) of_all: bool,
 }
 
 impl Allowed {
-    /// Why this skip is a failure, if it is one.
+    /// Returns an error message if this skip is not allowed.
     pub(super) fn objection(self, Skip { test, capability }: &Skip) -> Option<String> {
         let Some(capability) = capability.as_deref() else {
             return Some(format!("{test} was skipped, and names no missing capability"));
@@ -69,7 +69,7 @@ impl Allowed {
     }
 }
 
-/// How a user gets a capability.
+/// Returns advice on how to obtain a capability.
 pub(super) fn remedy(capability: &str) -> &'static str {
     match capability {
         _ if OF_ALL.contains(&capability) => "other stages of `cargo xtask test all` have it",

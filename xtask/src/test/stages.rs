@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::tools::{self, through};
 
-/// The commits that were released, and the tests that upgrade from each one. The first two have no repairs.
+/// The released commits, each with the tests that upgrade from it. The first two releases predate repair.
 const RELEASES: [(&str, &str); 5] = [
     ("ba3c630719ff", "EarlierReleaseApplies"),
     ("427ba12cdcc9", "EarlierReleaseApplies"),
@@ -25,7 +25,7 @@ const TOOL_PACKAGES: [&str; 7] = [
     "xtask",
 ];
 
-/// The options of `robust` in the gate.
+/// The options for the `robust` suite in the gate.
 const ROBUST_OF_GATE: [&str; 4] = ["--seed=1", "--rounds=30", "--minutes=60", "robust"];
 
 /// A group of tests. A stage that is split between two sets has two rows with the same name.
@@ -49,10 +49,10 @@ pub(super) enum Set {
     Named,
 }
 
-/// The programs that a stage tests.
+/// The binaries that a stage tests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Build {
-    /// The stage starts none of our programs.
+    /// The stage does not start any of our binaries.
     Nothing,
     /// The unoptimised `etched`.
     Server,
@@ -102,7 +102,8 @@ const fn stage(
 }
 
 impl Build {
-    /// The command that makes the programs. With `--examples`, cargo uses the features of the tests, and so their build.
+    /// Returns the command that builds the binaries. With `--examples`, cargo enables the same features as for the
+    /// tests, so both share one build.
     pub(super) fn command(self) -> Option<Command> {
         let options: &[&str] = match self {
             Self::Nothing => return None,
@@ -144,7 +145,7 @@ fn rust_of_server() -> Vec<Command> {
 
 /// The unit tests of the tools, and the integration tests and documentation tests of all crates.
 fn other_rust() -> Vec<Command> {
-    // The feature adds the tests of generated sources.
+    // The `codegen` feature enables the tests for the generated sources.
     let everywhere = ["--workspace", "--features=xtask/codegen"];
     let mut commands = vec![cargo_test(&[&everywhere[..], &["--no-run"]].concat())];
     let mut unit = cargo_test(&["--lib", "--features=xtask/codegen"]);
@@ -162,7 +163,7 @@ fn other_rust() -> Vec<Command> {
 
 fn lint() -> Vec<Command> {
     let mut doc = tools::cargo(&["doc", "--workspace", "--no-deps"]);
-    // Private items have pages too, so links to them work.
+    // Document private items too, so that links to them resolve.
     doc.args(["--document-private-items", "--keep-going"]);
     doc.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private_intra_doc_links");
     doc.env("RUSTDOC", crate::root().join("xtask/src/test/rustdoc.sh"));
@@ -176,7 +177,8 @@ fn lint() -> Vec<Command> {
 fn systems() -> Vec<Command> {
     let rust = tools::RUST_FOR_OTHER_SYSTEMS;
     let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
-    // The crate with the message. The C libraries of other crates need a compiler for Windows.
+    // Check only the crate that emits the error for Windows. Other crates have C dependencies that need a Windows
+    // compiler.
     let windows = check_for(&rust, "etched-proto", "x86_64-pc-windows-msvc");
     commands.push(check_for(&rust, "etched", "aarch64-apple-darwin"));
     commands.push(through(&["sh", "xtask/src/test/windows.sh"], &windows));
@@ -198,8 +200,9 @@ fn macos_amd64() -> Vec<Command> {
     commands
 }
 
-/// A check links nothing. So it needs no C compiler for the other system, and `true` takes the place of one in the build
-/// scripts. It has its own directory, so that it does not lock that of the tests that run at the same time.
+/// Builds a `cargo check` command for another platform. A check does not link, so no C cross-compiler is needed, and
+/// build scripts get `true` in its place. The check uses its own build directory, so that it does not lock the
+/// directory of tests that run concurrently.
 fn check_for(rust: &tools::Conda, package: &str, target: &str) -> Command {
     let mut check = tools::command(".", &rust.program().to_string_lossy(), &["check", "--locked"]);
     check.args(["--package", package, "--message-format=short", "--target", target]);
@@ -212,24 +215,25 @@ fn check_for(rust: &tools::Conda, package: &str, target: &str) -> Command {
     check
 }
 
-/// The advisories are left out: their database is not in a package registry, and it changes without a commit.
+/// Security advisories are not checked, because their database is not in a package registry and changes independently
+/// of our commits.
 fn publish() -> Vec<Command> {
     let deny = ["--log-level=error", "--locked", "check", "bans", "licenses", "sources"];
     let package =
         ["package", "--workspace", "--no-verify", "--allow-dirty", "--offline", "--quiet"];
-    // actionlint would run these two only where they are installed.
+    // Disable shellcheck and pyflakes, which actionlint would run only on machines where they are installed.
     let mut commands = tools::ACTIONLINT.run(&["-shellcheck=", "-pyflakes="]);
     commands.extend(tools::CARGO_DENY.run(&deny));
     commands.push(tools::cargo(&package));
     commands
 }
 
-/// Parts of `compat-tests/run`, and its options.
+/// Builds a `compat-tests/run` command with the given suites and options.
 fn parts(arguments: &[&str]) -> Command {
     tools::command("compat-tests", "./run", arguments)
 }
 
-/// The tests of Go packages that need no other program than ours. `-v` prints each test, to be counted.
+/// Tests Go packages that need only our own binaries. `-v` prints each test, so that the tests can be counted.
 fn go_test(directory: &str, packages: &[&str]) -> Command {
     let mut test = tools::command(directory, "go", &["test", "-v", "-count=1", "-p=1"]);
     test.args(packages);
@@ -249,7 +253,7 @@ fn compat() -> Vec<Command> {
     ]
 }
 
-/// The tests of clusters and proxies that assert that something is fast.
+/// The cluster and proxy tests that make timing assertions.
 fn timed() -> Vec<Command> {
     vec![parts(&["--timed=only", "clusters", "proxies"])]
 }
@@ -270,7 +274,7 @@ fn robust() -> Vec<Command> {
     vec![parts(&ROBUST_OF_GATE), go_test("compat-tests", &["./robust", "./robust/promises"])]
 }
 
-/// The ways to start a server in a test: the fixture for pytest, from its source, and the package for Go.
+/// Tests the fixtures that start a server: the pytest fixture, run from source, and the Go package.
 fn fixtures() -> Vec<Command> {
     let python = tools::command(".", "python3", &["packaging/python/check.py", "--source"]);
     vec![python, go_test("packaging/go/etched", &["./..."])]
@@ -296,7 +300,7 @@ fn upgrades() -> Vec<Command> {
     for (release, tests) in RELEASES {
         let script = ["xtask/src/test/release.sh", release, &directory.to_string_lossy()];
         commands.push(tools::command(".", "sh", &script));
-        // With `env`, the printed command names the release.
+        // Set the variable through `env`, so that the printed command shows the release.
         let old = format!("ETCHED_OLD_BIN={}", directory.join(release).join("etched").display());
         let run = parts(&["--only", tests, "api", "ctl", "clusters"]);
         commands.push(through(&["env", &old], &run));
@@ -304,7 +308,7 @@ fn upgrades() -> Vec<Command> {
     commands
 }
 
-/// The wheel, its fixture for pytest, and the images. `cargo xtask dist --check` tries all ways to install.
+/// Checks the wheel, its pytest fixture and the images. `cargo xtask dist --check` covers every installation method.
 fn dist() -> Vec<Command> {
     let mut files = crate::dist::program();
     files.args(["wheel", "image", "drop-in", "--check", "--programs"]);
@@ -319,12 +323,12 @@ fn kube_suites() -> Vec<Command> {
     in_namespaces("Kubernetes' suites", vec![suites])
 }
 
-/// The Debian package, power cuts and a kubelet, in an emulated machine.
+/// Tests the Debian package, power failures and a kubelet in an emulated machine.
 fn machine() -> Vec<Command> {
     vec![tools::command(".", "python3", &["-B", "xtask/machine"])]
 }
 
-/// The random tests, with seeds that follow from the time. The printed commands name them.
+/// Runs the randomised tests with seeds derived from the current time. The printed commands include the seeds.
 fn search() -> Vec<Command> {
     let seed = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let seeds = ["ETCHED_SEED", "PROPTEST_RNG_SEED"].map(|name| format!("{name}={seed}"));

@@ -1,4 +1,4 @@
-//! The last lines of `cargo xtask test`: what was not tested, the failures again, the times, and the sum.
+//! The final summary of `cargo xtask test`: skipped tests, failures, durations and totals.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use super::runner::Outcome;
 use super::skips;
 use super::tally::Totals;
 
-/// Prints the summary, and returns the sum.
+/// Prints the summary, and returns the totals.
 pub(super) fn print(outcomes: &[Outcome], spent: Duration) -> Totals {
     print_untested(outcomes);
     for outcome in outcomes.iter().filter(|outcome| outcome.totals.failed > 0) {

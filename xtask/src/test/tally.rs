@@ -1,6 +1,6 @@
-//! Reads from the output of test runners how many tests passed, failed, and were skipped.
+//! Parses test runner output to count passed, failed and skipped tests.
 
-/// What a stage counted.
+/// The test counts of a stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) passed: u64,
@@ -18,14 +18,14 @@ impl Totals {
     }
 }
 
-/// Totals as the runners print them: cargo's for each binary, Go's for each test, or one plain
-/// closing line.
+/// Accumulates results in the formats that runners print: cargo's totals per binary, Go's result per test, or a plain
+/// summary line.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     added: Totals,
-    /// The last plain line: a command that prints several closes with their sum.
+    /// The last plain summary line. If a command prints several, the last one is their total.
     plain: Option<Totals>,
-    /// The skips since cargo's last result. Cargo counts a test that skips itself as passed.
+    /// The number of skips since cargo's last result line. Cargo counts a test that skips itself as passed.
     recent_skips: u64,
 }
 
@@ -58,7 +58,8 @@ impl Tally {
     }
 }
 
-/// Reads "3 passed", "0 failed", and how many were left out; nothing when it is another line.
+/// Parses counts such as "3 passed" and "0 failed", plus the skip count labelled `left_out`. Returns `None` for any
+/// other line.
 fn counts_in<'a>(parts: impl Iterator<Item = &'a str>, left_out: &str) -> Option<Totals> {
     let mut totals = Totals::default();
     let mut seen = 0;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::TextFile;
 
-/// The layers of `crates/member/src`, from the lowest one. A module imports only from its own layer and from lower ones.
-/// The longest matching path decides.
+/// The layers of `crates/member/src`, lowest first. A module may import only from its own layer or a lower one. The
+/// longest matching path determines a module's layer.
 const MEMBER_LAYERS: [&str; 4] = [
     "state raft::interface peers::links store::database leases::table repair::evidence watch \
      lifecycle network_thread spans auth cluster::older_members cluster::older_releases cluster::own_version cluster::report",
@@ -18,7 +18,7 @@ const MEMBER_LAYERS: [&str; 4] = [
     "repair start",
 ];
 
-/// The modules of a crate by their paths, such as `watch::hub`, with their sources. The root has an empty path.
+/// Maps each module path in a crate, such as `watch::hub`, to its source. The crate root has an empty path.
 type Modules<'f> = BTreeMap<String, &'f str>;
 
 /// Reports import cycles, and violations of the member's layers.
@@ -67,7 +67,7 @@ fn refuse(name: &str, modules: &mut Modules<'_>) -> Option<String> {
         .then(|| format!("crates/{name}: modules import each other: {}", shown.join("; ")))
 }
 
-/// The crate and the module of a file below `crates`.
+/// Returns the crate name and module path of a file under `crates`.
 fn module_of(path: &str) -> Option<(&str, String)> {
     let (name, file) = path.strip_prefix("crates/")?.split_once("/src/")?;
     let module = file.strip_suffix(".rs")?;
@@ -81,7 +81,7 @@ fn without_tests(text: &str) -> &str {
     text.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default()
 }
 
-/// Groups of modules that all reach each other by imports.
+/// Returns the groups of modules that form import cycles.
 fn circles(modules: &mut Modules<'_>) -> Vec<Vec<String>> {
     let of_tests: Vec<String> = modules.iter().flat_map(|(path, text)| tests(path, text)).collect();
     modules.retain(|path, _| !of_tests.iter().any(|test| is_within(path, test)));
@@ -95,7 +95,7 @@ fn circles(modules: &mut Modules<'_>) -> Vec<Vec<String>> {
     circles.into_iter().filter(|circle| !circle.is_empty()).collect()
 }
 
-/// The modules that `text` declares for tests only.
+/// Returns the test-only modules that `text` declares.
 fn tests(path: &str, text: &str) -> Vec<String> {
     let lines: Vec<&str> = text.lines().collect();
     let declared = lines.windows(2).filter_map(|pair| {
@@ -189,7 +189,7 @@ fn below(module: &str, word: &str) -> String {
     if module.is_empty() { word.to_owned() } else { format!("{module}::{word}") }
 }
 
-/// Whether a module is `parent` or stands below it.
+/// Whether `module` is `parent` or one of its descendants.
 fn is_within(module: &str, parent: &str) -> bool {
     let rest = module.strip_prefix(parent);
     parent.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))

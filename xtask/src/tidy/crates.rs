@@ -6,7 +6,7 @@
 /// The allowed and forbidden dependencies of one crate.
 struct CrateRule {
     name: &'static str,
-    /// Our own crates it may depend on.
+    /// The workspace crates that this crate may depend on.
     may_use: &'static [&'static str],
     /// Packages that must not be anywhere in its dependency tree.
     must_not_reach: &'static [&'static str],
@@ -335,7 +335,7 @@ const RULES: [CrateRule; 41] = [
     CrateRule { name: "xtask", may_use: &[], must_not_reach: &["etched-proto"] },
 ];
 
-/// A package that only some crates may name in their own `Cargo.toml`, tests included.
+/// Packages that only the listed crates may depend on directly, even as a dev-dependency.
 const OWNED: [(&str, &[&str]); 5] = [
     ("raft", &["etched-consensus"]),
     ("redb", &["etched-storage", "etched-sim"]),
@@ -354,10 +354,11 @@ const OWNED: [(&str, &[&str]); 5] = [
     ("prometheus", &["etched-metrics"]),
 ];
 
-/// The crates that support tests: any crate's tests may use them, no crate may ship them.
+/// Test support crates. Any crate may use them in tests, but not as a regular dependency.
 const FAKES: [&str; 3] = ["etched-sim", "etched-fuzz", "etched-test-features"];
 
-/// Our own crates that only the tests of a crate may use: they start a whole server, or a member without its listeners.
+/// Workspace crates that the given crate may use only in tests, which start a whole server or a member without its
+/// listeners.
 const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
     ("etched-migrate", &["etched-server"]),
     (
@@ -380,10 +381,10 @@ const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// Tests that are built with these crates name them, to select the same features as all other tests.
+/// Crates that tests list as a dependency only to enable the same features as all other tests.
 const FOR_THEIR_FEATURES: [&str; 2] = ["etched-apply", "etched-member"];
 
-/// One dependency line of a crate.
+/// A direct dependency of a crate.
 struct Edge {
     from: String,
     to: String,
@@ -427,7 +428,7 @@ fn without_rule(names: &[&str]) -> Vec<String> {
 
 fn refuse(edge: &Edge) -> Option<String> {
     let Edge { from, to, only_in_tests } = edge;
-    // It names libraries only to select their features.
+    // This crate lists libraries only to enable their features.
     if from == "etched-test-features" && !to.starts_with("etched") {
         return None;
     }
@@ -448,7 +449,7 @@ fn is_for_tests(from: &str, to: &str) -> bool {
         || ONLY_IN_TESTS.iter().any(|(tested, used)| *tested == from && used.contains(&to))
 }
 
-/// Names of all packages that a crate is built with, tests left out.
+/// Returns the names of all packages in a crate's dependency tree, excluding dev-dependencies.
 fn tree(name: &str) -> Result<Vec<String>, String> {
     let arguments = ["tree", "-p", name, "-e", "normal", "--prefix", "none", "--format", "{p}"];
     let listing = super::output("cargo", &arguments)?;

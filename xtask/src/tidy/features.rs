@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::{list_of, metadata, output, text_of};
 
-/// These packages depend on so little that a second build of it costs only seconds.
+/// These packages have so few dependencies that rebuilding them takes only seconds.
 const EXEMPT: [&str; 3] = ["xtask", "etched-fuzz", "etched-test-features"];
 
 /// A package with its version, and the features that it is built with.

@@ -1,4 +1,4 @@
-//! Finds broken links and paths in documents: those to an untracked file or to a missing heading.
+//! Finds links and paths in documents that point to an untracked file or a missing heading.
 
 use std::collections::HashSet;
 
@@ -34,7 +34,7 @@ fn has_target(path: &str, heading: &str, files: &[TextFile], paths: &[String]) -
     exists(path, paths) && (heading.is_empty() || files.iter().any(has_heading))
 }
 
-/// Relative links whose file, or whose heading in it, is not there.
+/// Reports relative links to a missing file or heading.
 fn dead_links(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<String> {
     let directory = file.path.rsplit_once('/').map_or("", |(directory, _)| directory);
     let links = file.text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
@@ -47,7 +47,7 @@ fn dead_links(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<Stri
     dead.map(|link| format!("{}: links to {link}, which is not there", file.path)).collect()
 }
 
-/// The names that links give to the headings of a document, as GitHub makes them, and its explicit anchors.
+/// Returns a document's explicit anchors, and the anchors that GitHub generates for its headings.
 fn anchors(text: &str) -> HashSet<String> {
     let mut found = HashSet::new();
     let mut in_code = false;
@@ -66,7 +66,7 @@ fn anchors(text: &str) -> HashSet<String> {
     found
 }
 
-/// Paths between backticks, from the root of the workspace, that git does not know.
+/// Reports paths in backticks, relative to the workspace root, that git does not track.
 fn dead_paths(file: &TextFile, paths: &[String]) -> Vec<String> {
     let roots = ["crates/", "proto/", "xtask/", "compat-tests/", "docs/"];
     let quoted = file.text.split('`').skip(1).step_by(2);
@@ -77,7 +77,7 @@ fn dead_paths(file: &TextFile, paths: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// Whether git knows a file, or anything in a directory, of that path.
+/// Whether the path is a tracked file, or a directory that contains one.
 fn exists(path: &str, paths: &[String]) -> bool {
     let inside = format!("{}/", path.trim_end_matches('/'));
     paths.iter().any(|known| known == path || known.starts_with(&inside))

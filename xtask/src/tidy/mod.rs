@@ -51,10 +51,10 @@ fn failures(files: &[TextFile]) -> Result<Vec<String>, String> {
     Ok(all)
 }
 
-/// A file under version control that is UTF-8.
+/// A tracked file with UTF-8 contents.
 #[derive(Debug)]
 pub(crate) struct TextFile {
-    /// From the root of the workspace, with slashes.
+    /// The path relative to the workspace root, with forward slashes.
     pub(crate) path: String,
     pub(crate) text: String,
 }
@@ -70,7 +70,7 @@ impl TextFile {
     }
 }
 
-/// Files that git knows, as they are in the working tree; one that was just removed is left out.
+/// Reads the tracked files from the working tree, skipping any that have been deleted.
 pub(crate) fn tracked_files() -> Result<Vec<TextFile>, String> {
     let read = |path: String| {
         let text = std::fs::read(crate::root().join(&path)).ok()?;
@@ -79,7 +79,7 @@ pub(crate) fn tracked_files() -> Result<Vec<TextFile>, String> {
     Ok(tracked_paths()?.into_iter().filter_map(read).collect())
 }
 
-/// All files that git knows. Without git or a clone, all files of the source tree.
+/// Lists all tracked files. If git is unavailable or this is not a clone, lists all files in the source tree.
 fn tracked_paths() -> Result<Vec<String>, String> {
     let listing = output("git", &["ls-files", "-z"]).unwrap_or_default();
     if listing.is_empty() {
@@ -107,7 +107,7 @@ fn source_paths(root: &Path, prefix: &str) -> std::io::Result<Vec<String>> {
     Ok(paths)
 }
 
-/// Standard output of a command run at the root of the workspace.
+/// Runs a command in the workspace root, and returns its standard output.
 fn output(program: &str, arguments: &[&str]) -> Result<String, String> {
     let shown = || format!("{program} {}", arguments.join(" "));
     let output = Command::new(program)
@@ -121,18 +121,18 @@ fn output(program: &str, arguments: &[&str]) -> Result<String, String> {
     String::from_utf8(output.stdout).map_err(|error| format!("{}: {error}", shown()))
 }
 
-/// What `cargo metadata` says.
+/// Returns the parsed output of `cargo metadata`.
 fn metadata(arguments: &[&str]) -> Result<serde_json::Value, String> {
     let text = output("cargo", &[&["metadata", "--format-version", "1"], arguments].concat())?;
     serde_json::from_str(&text).map_err(|error| format!("cargo metadata: {error}"))
 }
 
-/// The text of a field, or nothing.
+/// Returns a string field, or an empty string if it is missing.
 fn text_of<'a>(value: &'a serde_json::Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_default()
 }
 
-/// The elements of a field that is a list.
+/// Returns the elements of an array field.
 fn list_of<'a>(value: &'a serde_json::Value, field: &str) -> &'a [serde_json::Value] {
     value[field].as_array().map_or(&[], Vec::as_slice)
 }

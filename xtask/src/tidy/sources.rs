@@ -1,4 +1,4 @@
-//! Shape of the Rust sources: length, module doc, files that no module names.
+//! Checks Rust source files for excessive length, a missing module comment, and a missing `mod` declaration.
 
 use super::TextFile;
 
@@ -15,7 +15,7 @@ pub(super) fn check(files: &[TextFile]) -> Vec<String> {
     failures
 }
 
-/// Files with more lines than `max`, tests and generated ones left out.
+/// Reports files with more than `max` lines, excluding tests and generated files.
 pub(super) fn long_files(files: &[TextFile], max: usize) -> Vec<String> {
     let own = files.iter().filter(|file| file.is_rust() && !file.is_test());
     own.map(|file| (file, lines_before_tests(&file.text)))
@@ -38,7 +38,7 @@ fn without_doc(files: &[TextFile]) -> Vec<String> {
         .collect()
 }
 
-/// Files under a `src` directory that no parent declares: they are not even compiled.
+/// Reports files under a `src` directory that no parent module declares. Such files are never compiled.
 fn dead_files(files: &[TextFile]) -> Vec<String> {
     let dead = files.iter().filter(|file| {
         file.is_rust()
@@ -51,7 +51,7 @@ fn dead_files(files: &[TextFile]) -> Vec<String> {
     dead.map(|file| format!("{}: no module declares it", file.path)).collect()
 }
 
-/// Name of the module in a file, and the files that may declare it; nothing for the root of a crate.
+/// Returns a file's module name and the files that could declare it, or `None` for a crate root.
 fn parents(path: &str) -> Option<(String, Vec<String>)> {
     let inside = path.split_once("/src/")?.1;
     if ["lib.rs", "main.rs", "build.rs"].contains(&inside) || inside.starts_with("bin/") {

@@ -2,7 +2,8 @@
 
 use super::TextFile;
 
-/// Home directories and temporary directories: a path in them means nothing on another machine. Split so that this file passes.
+/// Home and temporary directories, whose paths are meaningless on other machines. The strings are split so that this
+/// file passes the check.
 const DIRECTORIES: [&str; 6] = [
     concat!("/ho", "me/"),
     concat!("/Us", "ers/"),
@@ -59,7 +60,7 @@ fn banned_word(line: &str, is_rust: bool) -> Option<&'static str> {
     place.or(put_off).or(pretends).copied()
 }
 
-/// Whether `part` stands in the line and does not continue a longer word or path.
+/// Whether `part` occurs in the line, other than as the continuation of a longer word or path.
 fn starts_a_word(line: &str, part: &str) -> bool {
     line.match_indices(part).any(|(at, _)| {
         let before = line[..at].chars().next_back();
@@ -67,7 +68,8 @@ fn starts_a_word(line: &str, part: &str) -> bool {
     })
 }
 
-/// Whether `word` stands alone in the line; after a dot it is a name (Go has a context of that name).
+/// Whether `word` occurs in the line as a whole word. A match after a dot is ignored, because Go's `context` package
+/// has a function with such a name.
 fn is_a_word(line: &str, word: &str) -> bool {
     let part = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(at, _)| {
