@@ -334,6 +334,19 @@ fn the_limits_and_settings_of_a_member_are_reported() {
 }
 
 #[test]
+fn slow_syncs_explain_the_pauses_of_etcd() {
+    let slow = "etcd_disk_wal_fsync_duration_seconds_sum +2\n\
+                etcd_disk_wal_fsync_duration_seconds_count +5";
+    for (metrics, wanted) in [(slow, "disk-slow m3"), ("", "member-slow m3")] {
+        let mut third = etcd(3, "3.7.0", metrics);
+        third.local.times = [1, 400, 400, 400, 400].map(Duration::from_millis).to_vec();
+        let report = report("m", [etcd(1, "3.7.0", ""), etcd(2, "3.7.0", ""), third]);
+        assert_eq!(found(&report), wanted);
+        assert!(report.findings[0].evidence.contains("disk"));
+    }
+}
+
+#[test]
 fn an_old_release_is_unsafe_only_beside_etched() {
     let old = || etcd(3, "3.5.16", "");
     assert_eq!(found(&with_third(old())), "version-unsafe m3");

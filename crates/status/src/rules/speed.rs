@@ -34,10 +34,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     // A member that serves only HTTP has not joined yet, which is reported separately.
     let members: Vec<_> =
         members.into_iter().filter(|it| it.responds() && it.probe.has_responded).collect();
-    let mut findings: Vec<_> = members
-        .iter()
-        .filter_map(|it| starved(it).or_else(|| late_ticks(it, &members)).or_else(|| slow_disk(it)))
-        .collect();
+    let mut findings: Vec<_> = members.iter().filter_map(|it| slowness(it, &members)).collect();
     // A slow member or a flood of requests also delays reads on the other members.
     let is_explained = !findings.is_empty();
     findings.extend(members.iter().filter_map(|member| flood(facts, member, is_explained)));
@@ -53,6 +50,15 @@ pub(super) fn may_have_slow_disk(probe: &Probe) -> bool {
     probe.growth("etcd_disk_wal_fsync_duration_seconds_sum", ALL) > syncs * SLOW_SYNC_SECONDS
         || probe.write_pending_seconds().max(probe.sync_seconds().unwrap_or(0.0))
             > SLOW_SYNC_SECONDS
+}
+
+/// Reports a member that is slow itself. etcd's `Status` call can wait for its disk, so slow syncs explain its pauses.
+fn slowness(member: &Member, all: &[&Member]) -> Option<Finding> {
+    let pausing = || starved(member).or_else(|| late_ticks(member, all));
+    match member.probe.is_etched() {
+        true => pausing().or_else(|| slow_disk(member)),
+        false => slow_disk(member).or_else(pausing),
+    }
 }
 
 fn slow_disk(member: &Member) -> Option<Finding> {
@@ -91,10 +97,8 @@ fn describe(probe: &Probe, pauses: &[Duration]) -> String {
 
 fn starved(member: &Member) -> Option<Finding> {
     let pauses = pauses(&member.probe, &member.probe.local, LOCAL_PAUSE)?;
-    Some(slow_member(
-        member,
-        format!("Calls that need neither its disk nor another member {pauses}."),
-    ))
+    let disk = if member.probe.is_etched() { "" } else { " On etcd, a slow disk can cause this." };
+    Some(slow_member(member, format!("Calls that need no other member {pauses}.{disk}")))
 }
 
 /// etched measures its own timer delay, which reveals CPU starvation even if all calls are uniformly slow or none
