@@ -347,6 +347,18 @@ fn slow_syncs_explain_the_pauses_of_etcd() {
 }
 
 #[test]
+fn a_cluster_with_a_learner_is_healthy() {
+    let linked = "etcd_network_active_peers{Remote=\"4\"} 1\n\
+                  etcd_network_peer_received_bytes_total{From=\"4\"} +9";
+    let mut list = list("m", &[1, 2, 3, 4]);
+    list.members[3].is_learner = true;
+    let probes = (1..=4).map(|id| serving(id, linked)).collect();
+    let report = diagnose(&Cluster::new(Some(&list), probes));
+    assert_eq!(report.health, Health::Healthy);
+    assert_eq!(notes(&report), ["learner"]);
+}
+
+#[test]
 fn an_old_release_is_unsafe_only_beside_etched() {
     let old = || etcd(3, "3.5.16", "");
     assert_eq!(found(&with_third(old())), "version-unsafe m3");

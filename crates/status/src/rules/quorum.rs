@@ -7,7 +7,7 @@ use super::facts::{Facts, names, sentences};
 use crate::cluster::{MEMBERS_MAX, Member};
 use crate::probe::{Failure, Probe};
 use crate::report::Finding;
-use crate::report::Severity::{Critical, Warning};
+use crate::report::Severity::{Critical, Note, Warning};
 use crate::state::State;
 use crate::text::printable;
 
@@ -213,20 +213,15 @@ pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
         facts.members(|state| state == State::Serving).into_iter().filter(|it| it.listed.is_learner)
     {
         findings.push(
-            Finding::for_member(
-                "learner",
-                Warning,
-                learner,
-                "has caught up, but is still a learner",
-            )
-            .evidence("It has no vote, and refuses most calls.")
-            .advise(
-                "Promote it, or remove it. With users, send this to the leader.",
-                facts.at_cluster(
-                    facts.leader(),
-                    &format!("etcdctl member promote {:x}", learner.id()),
+            Finding::for_member("learner", Note, learner, "is a learner, and has caught up")
+                .evidence("It has no vote, and refuses most calls.")
+                .advise(
+                    "Promote it only if it is meant to vote. With users, send this to the leader.",
+                    facts.at_cluster(
+                        facts.leader(),
+                        &format!("etcdctl member promote {:x}", learner.id()),
+                    ),
                 ),
-            ),
         );
     }
     let voters = cluster.voters();
