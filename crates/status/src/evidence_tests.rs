@@ -359,6 +359,13 @@ fn a_cluster_with_a_learner_is_healthy() {
 }
 
 #[test]
+fn the_data_of_etcd_is_listed_as_not_seen() {
+    let report = with_third(etcd(3, "3.5.33", ""));
+    assert_eq!(report.health, Health::Healthy);
+    assert!(report.unseen.iter().any(|it| it.text.starts_with("Damage to the data of m3:")));
+}
+
+#[test]
 fn an_old_release_is_unsafe_only_beside_etched() {
     let old = || etcd(3, "3.5.16", "");
     assert_eq!(found(&with_third(old())), "version-unsafe m3");

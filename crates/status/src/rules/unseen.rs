@@ -36,6 +36,11 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
             "etcd does not tell them",
         ),
         optional(
+            |it| !it.is_etched(),
+            "Damage to the data",
+            "etcd's database has no checksums, and this check compares no hashes",
+        ),
+        optional(
             |it| it.is_etched() && it.free_bytes().is_none(),
             "The free space",
             "the volume reports no size",
