@@ -206,6 +206,7 @@ fn a_broken_link_names_a_peer_url_that_the_cluster_does_not_know() {
         let report = report("m", [serving(1, failed), serving(2, failed), serving(3, metrics)]);
         assert_eq!(found(&report), "link-broken m3, link-broken m3");
         assert_eq!(report.findings[0].advice.contains("update the stored URL"), metrics == moved);
+        assert_eq!(report.findings[0].advice.contains("DNS"), metrics != moved);
     }
 }
 

@@ -119,7 +119,7 @@ fn network_advice(facts: &Facts<'_>, member: &Member, peer: Option<&str>) -> Str
     }
     let others = peer.unwrap_or("the other members");
     format!(
-        "Check that it listens at {place} (--listen-peer-urls). Then check the firewalls, routes and peer certificates \
-         between it and {others}, in both directions. The log on its machine has the errors."
+        "Check that it listens at {place} (--listen-peer-urls). Then check the DNS names, firewalls, routes and peer \
+         certificates between it and {others}, in both directions. The log on its machine has the errors."
     )
 }
