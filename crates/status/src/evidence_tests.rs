@@ -348,7 +348,7 @@ fn slow_syncs_explain_the_pauses_of_etcd() {
 }
 
 #[test]
-fn a_cluster_with_a_learner_is_healthy() {
+fn three_voters_with_a_learner_are_healthy() {
     let linked = "etcd_network_active_peers{Remote=\"4\"} 1\n\
                   etcd_network_peer_received_bytes_total{From=\"4\"} +9";
     let mut list = list("m", &[1, 2, 3, 4]);

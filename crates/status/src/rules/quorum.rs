@@ -209,22 +209,29 @@ pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
         return findings;
     }
     findings.extend(cluster.probes.iter().filter_map(|probe| foreign_endpoint(facts, probe)));
+    let voters = cluster.voters();
+    // A cluster with 3, 5 or 7 voters gains no fault tolerance from a promotion, so its learner may be a standby.
+    let severity = if voters >= 3 && !voters.is_multiple_of(2) { Note } else { Warning };
     for learner in
         facts.members(|state| state == State::Serving).into_iter().filter(|it| it.listed.is_learner)
     {
         findings.push(
-            Finding::for_member("learner", Note, learner, "is a learner, and has caught up")
-                .evidence("It has no vote, and refuses most calls.")
-                .advise(
-                    "Promote it only if it is meant to vote. With users, send this to the leader.",
-                    facts.at_cluster(
-                        facts.leader(),
-                        &format!("etcdctl member promote {:x}", learner.id()),
-                    ),
+            Finding::for_member(
+                "learner",
+                severity,
+                learner,
+                "has caught up, but is still a learner",
+            )
+            .evidence("It has no vote, and refuses most calls.")
+            .advise(
+                "Promote it if it is meant to vote. With users, send this to the leader.",
+                facts.at_cluster(
+                    facts.leader(),
+                    &format!("etcdctl member promote {:x}", learner.id()),
                 ),
+            ),
         );
     }
-    let voters = cluster.voters();
     if voters.is_multiple_of(2) {
         findings.push(
             Finding::new(
