@@ -425,6 +425,6 @@ mod tests {
         let (page, filled) = (page(), fill(&page(), &table).unwrap());
         let new: Vec<_> =
             filled.lines().filter(|line| !page.lines().any(|old| old == *line)).collect();
-        assert_eq!(new, ["| 2,000 writes per second | 300 / 1,000 = 0.30 |  |  |  |", "words"]);
+        assert_eq!(new, ["words", "| 2,000 writes per second | 300 / 1,000 = 0.30 |  |  |  |"]);
     }
 }
