@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use rustls::AlertDescription;
+use rustls::{AlertDescription, CertificateError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
@@ -18,6 +18,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 const CHECK_CA: &str =
     "--cacert must have the CA of the server, and its certificate must be for this address";
+const CHECK_DATES: &str = "check the dates of the server's certificates, and this machine's clock";
 const CHECK_CERT: &str = "the server needs a certificate that it trusts in --cert and --key";
 const NO_TLS: &str =
     "if the server has no TLS, write http:// before the endpoint, or leave out --cacert and --cert";
@@ -232,6 +233,9 @@ impl Client {
 fn hint_for(error: &io::Error) -> Option<&'static str> {
     use io::ErrorKind::{ConnectionReset, UnexpectedEof};
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. },
+        )) => Some(CHECK_DATES),
         Some(rustls::Error::InvalidCertificate(_)) => Some(CHECK_CA),
         Some(rustls::Error::AlertReceived(AlertDescription::CloseNotify)) => None,
         Some(rustls::Error::AlertReceived(_)) => Some(CHECK_CERT),
@@ -246,6 +250,15 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
+
+    #[test]
+    fn an_expired_certificate_is_not_blamed_on_the_ca_file() {
+        let hint = |error| hint_for(&io::Error::other(rustls::Error::InvalidCertificate(error)));
+        let time = rustls::pki_types::UnixTime::now();
+        let expired = CertificateError::ExpiredContext { time, not_after: time };
+        assert_eq!(hint(expired), Some(CHECK_DATES));
+        assert_eq!(hint(CertificateError::UnknownIssuer), Some(CHECK_CA));
+    }
 
     #[tokio::test]
     async fn a_token_that_came_with_tls_is_not_sent_without_it() {
