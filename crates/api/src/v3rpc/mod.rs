@@ -224,6 +224,7 @@ fn dispatch_rare(
         Method::HealthList => call.unary(request, |api, _, m, _| health::list(api, m)),
         Method::HealthWatch => Box::pin(health::watch(call, request)),
         Method::Observe => Box::pin(tonic_adapter::stream::<LeaderRequest>(call, request, user)),
+        Method::Status => tonic_adapter::status(call, request, user),
         _ => tonic_adapter::unary(call, request, user),
     }
 }

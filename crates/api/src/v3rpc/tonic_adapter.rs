@@ -28,7 +28,7 @@ use super::responses::response_stream::{self, ResponseStream};
 use super::services::auth::AuthService;
 use super::services::cluster::ClusterService;
 use super::services::concurrency::Client;
-use super::services::maintenance::MaintenanceService;
+use super::services::maintenance::{MaintenanceService, report_hanging_write};
 use crate::state::Api;
 use crate::tonic_services::auth_server::{self, AuthServer};
 use crate::tonic_services::cluster_server::{self, ClusterServer};
@@ -53,6 +53,21 @@ pub(super) fn unary(
         let message = unconstrained(next_message(&mut response)).await?.ok_or_else(mismatch)?;
         check_length(message.len() - PREFIX_LEN)?;
         Ok(message.into())
+    })
+}
+
+/// Serves `Status`. Its header is added here, because [`unary`] takes only the message from tonic.
+pub(super) fn status(
+    call: Call,
+    request: Request<GrpcRequestBody>,
+    credentials: Credentials,
+) -> ResponseFuture {
+    let member = Arc::clone(&call.api.member);
+    let response = unary(call, request, credentials);
+    Box::pin(async move {
+        let mut response = response.await;
+        report_hanging_write(&member, response.headers_mut());
+        response
     })
 }
 

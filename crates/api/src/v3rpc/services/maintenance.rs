@@ -19,6 +19,7 @@ use etched_member::state::member::MemberState;
 use etched_member::store::flush::defragment;
 use etched_net::origin::CallContext;
 use etched_proto::etcdserverpb as pb;
+use http::HeaderMap;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
@@ -48,17 +49,12 @@ pub(crate) async fn require_root(
     rights::check_current(member, credentials, member.catch_up_if_quorum(), check).await
 }
 
-impl MaintenanceService {
-    /// Builds the Status response, with an extra header while a WAL write is hanging. Reads still succeed in that
-    /// state, so `etchedutl status` has no other way to detect it on a port without metrics.
-    fn status_response(&self, status: pb::StatusResponse) -> Response<pb::StatusResponse> {
-        let mut response = Response::new(status);
-        let pending = self.member.metrics.log_times.write_pending(clock::now());
-        if pending >= Duration::from_secs(1) {
-            let millis = pending.as_millis() as u64;
-            response.metadata_mut().insert("etched-wal-write-pending-ms", millis.into());
-        }
-        response
+/// Adds a header to a `Status` response while a WAL write hangs. A single member still serves reads then, so
+/// `etchedutl status` has no other evidence at a port without metrics.
+pub(in crate::v3rpc) fn report_hanging_write(member: &MemberState, headers: &mut HeaderMap) {
+    let pending = member.metrics.log_times.write_pending(clock::now());
+    if pending >= Duration::from_secs(1) {
+        headers.insert("etched-wal-write-pending-ms", (pending.as_millis() as u64).into());
     }
 }
 
@@ -92,7 +88,7 @@ impl Maintenance for MaintenanceService {
             let kind = pb::AlarmType::try_from(*kind).map_or("UNKNOWN", |kind| kind.as_str_name());
             errors.push(format!("memberID:{member_id} alarm:{kind}"));
         }
-        Ok(self.status_response(pb::StatusResponse {
+        Ok(Response::new(pb::StatusResponse {
             header: Some(self.member.header(self.member.reader.current_revision())),
             version: etched_cluster::version::ETCD_VERSION.to_owned(),
             db_size: sizes.total_bytes as i64,
