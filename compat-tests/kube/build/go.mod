@@ -6,7 +6,10 @@ go 1.27.0
 
 toolchain go1.27.3
 
-require k8s.io/kubernetes v1.38.0-rc.0
+require (
+	k8s.io/apiserver v0.38.0-rc.0
+	k8s.io/kubernetes v1.38.0-rc.0
+)
 
 require (
 	cel.dev/cel-go v0.33.4 // indirect
@@ -75,6 +78,7 @@ require (
 	github.com/monochromegane/go-gitignore v0.0.0-20200626010858-205db1a8cc00 // indirect
 	github.com/munnerz/goautoneg v0.0.0-20191010083416-a7dc8b61c822 // indirect
 	github.com/mxk/go-flowrate v0.0.0-20140419014527-cca7078d478f // indirect
+	github.com/onsi/gomega v1.44.0 // indirect
 	github.com/opencontainers/cgroups v0.1.0 // indirect
 	github.com/opencontainers/go-digest v1.0.0 // indirect
 	github.com/opencontainers/image-spec v1.1.1 // indirect
@@ -92,6 +96,7 @@ require (
 	github.com/sirupsen/logrus v1.10.2 // indirect
 	github.com/spf13/cobra v1.10.2 // indirect
 	github.com/spf13/pflag v1.0.10 // indirect
+	github.com/stretchr/testify v1.12.1 // indirect
 	github.com/x448/float16 v0.8.4 // indirect
 	github.com/xlab/treeprint v1.2.0 // indirect
 	go.etcd.io/etcd/api/v3 v3.7.3 // indirect
@@ -108,6 +113,7 @@ require (
 	go.opentelemetry.io/otel/sdk v1.47.0 // indirect
 	go.opentelemetry.io/otel/trace v1.47.0 // indirect
 	go.opentelemetry.io/proto/otlp v1.11.0 // indirect
+	go.uber.org/goleak v1.3.0 // indirect
 	go.uber.org/multierr v1.11.0 // indirect
 	go.uber.org/zap v1.27.1 // indirect
 	go.yaml.in/yaml/v2 v2.4.4 // indirect
@@ -133,7 +139,6 @@ require (
 	k8s.io/apiextensions-api v0.38.0-rc.0 // indirect
 	k8s.io/apiextensions-apiserver v0.0.0 // indirect
 	k8s.io/apimachinery v0.38.0-rc.0 // indirect
-	k8s.io/apiserver v0.38.0-rc.0 // indirect
 	k8s.io/cli-runtime v0.38.0-rc.0 // indirect
 	k8s.io/client-go v0.38.0-rc.0 // indirect
 	k8s.io/cloud-provider v0.38.0-rc.0 // indirect
@@ -149,6 +154,7 @@ require (
 	k8s.io/externaljwt v0.0.0 // indirect
 	k8s.io/klog/v2 v2.140.0 // indirect
 	k8s.io/kms v0.38.0-rc.0 // indirect
+	k8s.io/ktesting v0.38.0-rc.0 // indirect
 	k8s.io/kube-aggregator v0.0.0 // indirect
 	k8s.io/kube-controller-manager v0.0.0 // indirect
 	k8s.io/kube-openapi v0.0.0-20261014044854-ca3452a79603 // indirect
@@ -209,3 +215,6 @@ replace (
 	k8s.io/sample-controller => k8s.io/sample-controller v0.38.0-rc.0
 	k8s.io/streaming => k8s.io/streaming v0.38.0-rc.0
 )
+
+// The storage tests of k8s.io/apiserver embed etcd. This makes them start the server under test. No program imports it.
+replace go.etcd.io/etcd/server/v3 => ./external

@@ -10,4 +10,8 @@ import (
 	_ "k8s.io/kubernetes/cmd/kube-scheduler"
 	_ "k8s.io/kubernetes/cmd/kubeadm"
 	_ "k8s.io/kubernetes/cmd/kubectl"
+
+	// With these, `go mod tidy` keeps the checksums that long/kube-suites needs for their tests.
+	_ "k8s.io/apiserver/pkg/storage/cacher/delegator"
+	_ "k8s.io/kubernetes/test/integration/apiserver/storage"
 )

@@ -1,13 +1,16 @@
 #!/usr/bin/env python3
-"""Runs Kubernetes' own integration tests about storage, each on etched and on real etcd.
+"""Runs Kubernetes' own tests about storage, each on etched and on real etcd.
 
     run.py [--server PATH] [--only REGEX] [--jobs N] [--build] [SUITE...]
 
 The suites are compiled through the Go module in kube/build; nothing of them is copied here. Each test function gets a
 new server (serve.py), and network, pid and mount namespaces of its own. It needs Go, util-linux and iproute2.
 
+The tests of k8s.io/apiserver normally embed etcd. In that module, kube/build/external makes them start the server
+under test instead.
+
 A test passes if it passes on both servers, with the same subtests. It fails if it does not use the server that it is
-given: a test with an embedded etcd would show nothing. The logs stay in target/compat/suites/logs.
+given, because it would show nothing. The logs stay in target/compat/suites/logs.
 """
 
 import argparse
@@ -30,6 +33,7 @@ MODULE = TESTS / "kube" / "build"
 BUILT = ROOT / "target" / "compat" / "suites"
 KUBERNETES = "k8s.io/kubernetes/test/integration"
 EXTENSIONS = "k8s.io/apiextensions-apiserver/test/integration"
+STORAGE = "k8s.io/apiserver/pkg/storage"
 # The package of each suite, and how the names of its chosen tests go on after "Test".
 SUITES = {
     "etcd": (KUBERNETES + "/etcd", ""),
@@ -39,9 +43,20 @@ SUITES = {
     "watches": (KUBERNETES + "/apimachinery", "ReflectorWatchList"),
     "versions": (KUBERNETES + "/storageversion", "StorageVersionBootstrap"),
     "encryption": (KUBERNETES + "/controlplane/transformation", "KMSProvider$"),
+    "correctness": (KUBERNETES + "/apiserver/storage", "Correctness$"),
+    "store": (STORAGE + "/etcd3", ""),
+    # The other tests of this package run on mocks.
+    "cacher": (STORAGE + "/cacher", "Watch$|WatchResync|CacherListerWatcher|EmptyWatchEventCache|ConsistencyChecker"),
+    "delegator": (STORAGE + "/cacher/delegator", ""),
 }
 # These tests store nothing, so they are not run.
-WITHOUT_STORE = {"OverlappingBuiltInResources", "ServerUp"}
+WITHOUT_STORE = {
+    "etcd": {"OverlappingBuiltInResources"},
+    "extensions": {"ServerUp"},
+    "store": {"AggregatedStorageErrorMessage", "BlockLogger", "EtcdHealthCheck", "GetReuseDurationSeconds",
+              "NewStorageKeyReverseFunc", "ParseEvent", "StatsCache", "StatsCachePrefix", "_growSlice"},
+    "delegator": {"ListInconsistentContinuation", "ListResourceVersionMatch", "TransformationFailure"},
+}
 # kube-apiserver does not start without a default route. This one stays on the loopback device of the namespace.
 WITH_ROUTE = 'ip address add 192.0.2.1/24 dev lo && ip route add default via 192.0.2.1 dev lo && exec "$@"'
 TIMEOUT_SECONDS = 900
@@ -72,6 +87,8 @@ class Result:
 def go(module: Path, *arguments: str | Path) -> str:
     """What a command of Go prints. The compiler is faster if it collects garbage less often."""
     variables = {"CGO_ENABLED": "0", "GOGC": "400", "GOMEMLIMIT": "2GiB"}
+    if module == MODULE:
+        variables["GOTOOLCHAIN"] = "auto"  # downloads the newer Go that this module names
     return subprocess.check_output(["go", *arguments], cwd=module, env=os.environ | variables, text=True).strip()
 
 
@@ -93,7 +110,8 @@ def build(suite: str) -> list[Test]:
     # With -test.list, the program would connect to etcd's usual port, outside the namespaces.
     sources = "".join(file.read_text(encoding="utf-8") for file in sorted(folder_of(package).glob("*_test.go")))
     names = re.findall(r"^func Test(\w+)\(\w+ \*testing\.T\)", sources, re.MULTILINE)
-    return [Test(suite, "Test" + name) for name in names if re.match(chosen, name) and name not in WITHOUT_STORE]
+    omitted = WITHOUT_STORE.get(suite, set())
+    return [Test(suite, "Test" + name) for name in names if re.match(chosen, name) and name not in omitted]
 
 
 def workplace(test: Test, scratch: str) -> Path:

@@ -2,7 +2,7 @@
 
     serve.py SERVER SCRATCH COMMAND...
 
-Most tests find this server by a variable. A few start servers of their own, by the name `etcd`, so that name leads to
+Many tests find this server by a variable. The others start servers of their own, by the name `etcd`, so that name leads to
 SERVER too. The file SCRATCH/used exists afterwards only if the test has written to the first or started such a one.
 """
 
