@@ -39,12 +39,16 @@ var kinds = func() []harness.Kind {
 	return []harness.Kind{harness.Etcd, harness.Etched}
 }()
 
+// apiserverRelease is the name of the apiserver's release, such as "Kubernetes v1.34.3".
+func apiserverRelease() string {
+	return strings.TrimSpace(string(need(exec.Command(program("kube-apiserver"), "--version").Output())))
+}
+
 // needsRangeStream skips a test if the apiserver is too old to call RangeStream.
 func needsRangeStream(t *testing.T) {
 	t.Helper()
 	var minor int
-	version := need(exec.Command(program("kube-apiserver"), "--version").Output())
-	need(fmt.Sscanf(string(version), "Kubernetes v1.%d", &minor))
+	need(fmt.Sscanf(apiserverRelease(), "Kubernetes v1.%d", &minor))
 	if minor < 37 {
 		t.Skip("[needs kubernetes-1.37]")
 	}

@@ -5,6 +5,7 @@ package kube
 import (
 	"flag"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"net/http"
 	"strings"
@@ -21,19 +22,57 @@ const (
 	readsAfterWrite = 50
 	steadyWrites    = 50   // a second
 	busyWrites      = 1000 // a second
-	// Each resource has this many readers, and each of them lists it twice a second.
+	// Each resource has this many readers, and each of them reads it twice a second, by GET and by LIST in turn.
 	readersPerResource = 5
 )
 
-// listedPaths are resources that nobody writes during the measurement.
-var listedPaths = []string{
-	"/api/v1/namespaces/default/secrets", "/api/v1/namespaces/default/serviceaccounts", "/api/v1/namespaces/default/pods",
-	"/api/v1/podtemplates", "/api/v1/limitranges", "/api/v1/resourcequotas", "/api/v1/replicationcontrollers",
-	"/api/v1/persistentvolumes", "/api/v1/persistentvolumeclaims", "/api/v1/nodes",
-	"/apis/apps/v1/deployments", "/apis/apps/v1/replicasets", "/apis/apps/v1/statefulsets", "/apis/apps/v1/daemonsets",
-	"/apis/batch/v1/jobs", "/apis/batch/v1/cronjobs", "/apis/policy/v1/poddisruptionbudgets",
-	"/apis/networking.k8s.io/v1/ingresses", "/apis/networking.k8s.io/v1/networkpolicies", "/apis/storage.k8s.io/v1/storageclasses",
+// readName is the name of the one object of each of the unwritten resources.
+const readName = "read"
+
+// unwritten is a resource that nobody writes during the measurement.
+type unwritten struct {
+	path string
+	// fields are what its object needs besides a name.
+	fields Object
 }
+
+// unwrittenResources returns twenty resources.
+func unwrittenResources() []unwritten {
+	const core, apps = "/api/v1/namespaces/default/", "/apis/apps/v1/namespaces/default/"
+	const batch, networking = "/apis/batch/v1/namespaces/default/", "/apis/networking.k8s.io/v1/namespaces/default/"
+	spec := func(fields Object) Object { return Object{"spec": fields} }
+	labels := Object{"app": readName}
+	containers := []Object{{"name": "app", "image": "example.com/app:1"}}
+	template := Object{"metadata": Object{"labels": labels}, "spec": Object{"containers": containers}}
+	workload := spec(Object{"selector": Object{"matchLabels": labels}, "template": template})
+	job := spec(Object{"template": spec(Object{"containers": containers, "restartPolicy": "Never"})})
+	size, modes := Object{"storage": "1Gi"}, []string{"ReadWriteOnce"}
+	return []unwritten{
+		{core + "secrets", nil},
+		{core + "serviceaccounts", nil},
+		{core + "pods", spec(Object{"containers": containers})},
+		{core + "podtemplates", Object{"template": template}},
+		{core + "limitranges", nil},
+		{core + "resourcequotas", nil},
+		{core + "replicationcontrollers", spec(Object{"template": template})},
+		{core + "persistentvolumeclaims", spec(Object{"accessModes": modes, "resources": Object{"requests": size}})},
+		{"/api/v1/persistentvolumes", spec(Object{"accessModes": modes, "capacity": size, "hostPath": Object{"path": "/data"}})},
+		{"/api/v1/nodes", nil},
+		{apps + "deployments", workload},
+		{apps + "replicasets", workload},
+		{apps + "statefulsets", workload},
+		{apps + "daemonsets", workload},
+		{batch + "jobs", job},
+		{batch + "cronjobs", spec(Object{"schedule": "@daily", "jobTemplate": job})},
+		{networking + "ingresses", spec(Object{"rules": []Object{{"host": "example.com"}}})},
+		{networking + "networkpolicies", nil},
+		{"/apis/policy/v1/namespaces/default/poddisruptionbudgets", nil},
+		{"/apis/storage.k8s.io/v1/storageclasses", Object{"provisioner": "example.com/disk"}},
+	}
+}
+
+// readVerbs are the two kinds of consistent read. The suffix follows the path of the resource.
+var readVerbs = [...]struct{ name, suffix string }{{"GET", "/" + readName}, {"LIST", ""}}
 
 // figure is one cell of the table of consistent reads.
 type figure struct {
@@ -72,25 +111,30 @@ func TestLoadOfConsistentReads(t *testing.T) {
 					columns = append(columns, b.figures)
 				})
 			}
-			printFigures(t.Name(), names, columns)
+			printFigures(fmt.Sprint(apiserverRelease(), ", members: ", members), names, columns)
 		})
 	}
 }
 
 func (b *readsBench) run() {
 	b.Must(http.StatusCreated, http.MethodPost, b.ConfigMaps(), configMap("written", ""))
-	b.Must(http.StatusCreated, http.MethodPost, listedPaths[0], named("read"))
-	for _, path := range listedPaths {
-		b.List(path)
+	var paths []string
+	for _, resource := range unwrittenResources() {
+		object := named(readName)
+		maps.Copy(object, resource.fields)
+		b.Must(http.StatusCreated, http.MethodPost, resource.path, object)
+		b.List(resource.path)
+		paths = append(paths, resource.path)
 	}
-	b.afterWrite("GET", listedPaths[0]+"/read")
-	b.afterWrite("LIST", listedPaths[0])
-	b.beside("steady", listedPaths[:3], func(end time.Time) {
+	for _, verb := range readVerbs {
+		b.afterWrite(verb.name, paths[0]+verb.suffix)
+	}
+	b.beside("steady", paths[:3], func(end time.Time) {
 		atRandom(steadyWrites, end, func() { b.Set(resources[0], "written", fmt.Sprint(rand.Int())) })
 	})
 	// These writes bypass the apiserver, so its CPU time is that of the reads and the notifications alone.
 	store := b.StoreClient()
-	b.beside("busy", listedPaths, func(time.Time) {
+	b.beside("busy", paths, func(time.Time) {
 		drive(b.T, int(busyWrites*readsFor.Seconds()), busyWrites, func(i int) error {
 			_, err := store.Put(b.T.Context(), fmt.Sprint("/unwatched/", i%100), "value")
 			return err
@@ -116,30 +160,35 @@ func (b *readsBench) afterWrite(verb, path string) {
 	b.figures = append(b.figures, figure{"median " + verb + " after a write", quantile(latencies, 0.5)})
 }
 
-// beside lists the paths with independent readers while `write` runs.
+// beside reads the resources at these paths with independent readers while `write` runs.
 func (b *readsBench) beside(phase string, paths []string, write func(end time.Time)) {
 	storeBefore := b.storeCPU()
 	apiserverBefore := b.apiserverCPU()
 	end := time.Now().Add(*readsFor)
 	var mu sync.Mutex
-	var latencies []time.Duration
+	var latencies [len(readVerbs)][]time.Duration
 	var readers sync.WaitGroup
 	for i := range readersPerResource * len(paths) {
 		readers.Go(func() {
+			verb := i / len(paths)
 			atRandom(2, end, func() {
-				took := b.read(paths[i%len(paths)])
+				verb = (verb + 1) % len(readVerbs)
+				took := b.read(paths[i%len(paths)] + readVerbs[verb].suffix)
 				mu.Lock()
 				defer mu.Unlock()
-				latencies = append(latencies, took)
+				latencies[verb] = append(latencies[verb], took)
 			})
 		})
 	}
 	defer readers.Wait() // also if a write fails
 	write(end)
 	readers.Wait()
+	for i, verb := range readVerbs {
+		b.figures = append(b.figures,
+			figure{phase + ": median " + verb.name, quantile(latencies[i], 0.5)},
+			figure{phase + ": 90th percentile of " + verb.name + "s", quantile(latencies[i], 0.9)})
+	}
 	b.figures = append(b.figures,
-		figure{phase + ": median LIST", quantile(latencies, 0.5)},
-		figure{phase + ": 90th percentile", quantile(latencies, 0.9)},
 		figure{phase + ": CPU of the store", 1000 * (b.storeCPU() - storeBefore)},
 		figure{phase + ": CPU of the apiserver", 1000 * (b.apiserverCPU() - apiserverBefore)})
 }

@@ -173,7 +173,8 @@ func (w *waits) add(task string, store harness.Kind, took time.Duration) {
 
 // print prints a Markdown table. The ranges show whether a difference is larger than the noise.
 func (w *waits) print() {
-	fmt.Printf("\n| seconds: median (range), rounds: %d | etched | etcd | ratio |\n| --- | --: | --: | --: |\n", *waitRounds)
+	fmt.Printf("\n| %s, seconds: median (range), rounds: %d | etched | etcd | ratio |\n| --- | --: | --: | --: |\n",
+		apiserverRelease(), *waitRounds)
 	for _, task := range w.tasks {
 		etched := w.seconds[waitCell{task, harness.Etched}]
 		etcd := w.seconds[waitCell{task, harness.Etcd}]
