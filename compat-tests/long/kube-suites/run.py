@@ -57,6 +57,13 @@ WITHOUT_STORE = {
               "NewStorageKeyReverseFunc", "ParseEvent", "StatsCache", "StatsCachePrefix", "_growSlice"},
     "delegator": {"ListInconsistentContinuation", "ListResourceVersionMatch", "TransformationFailure"},
 }
+# This subtest expects that a watch cache stays at the revision of the last consistent read while other keys are written.
+# EagerWatchProgress exists to advance it, and the API allows that for a LIST at version 0. So the test runs twice: with
+# the default settings and without this subtest, and completely with the gate off.
+EXPECTS_A_LAGGING_CACHE = {("delegator", "TestLists"): "TestLists/./ConsistentList/Non-consistent_request_after"}
+# This test assumes that an earlier one in its process has already learned that the server answers progress requests.
+# By itself, it races with that check, and sometimes fails on both servers.
+RUNS_AFTER = {("delegator", "TestMarkConsistent"): "TestCompactRevision"}
 # kube-apiserver does not start without a default route. This one stays on the loopback device of the namespace.
 WITH_ROUTE = 'ip address add 192.0.2.1/24 dev lo && ip route add default via 192.0.2.1 dev lo && exec "$@"'
 TIMEOUT_SECONDS = 900
@@ -70,10 +77,17 @@ class Test:
 
     suite: str
     name: str
+    # A pattern for the subtests that are left out, and the feature gates of etched.
+    skip: str = ""
+    gates: str = ""
+
+    def title(self) -> list[str]:
+        """The words that tell this run from all others."""
+        return [word for word in (self.suite, self.name, self.gates) if word]
 
     def log(self, kind: str) -> Path:
         """What the test and this kind of server have printed."""
-        return BUILT / "logs" / f"{self.suite}-{self.name}-{kind}.log"
+        return BUILT / "logs" / f"{'-'.join(self.title())}-{kind}.log"
 
 
 @dataclass(frozen=True)
@@ -103,6 +117,13 @@ def program(suite: str) -> Path:
     return BUILT / f"{Path(SUITES[suite][0]).name}.test"
 
 
+def runs_of(suite: str, name: str) -> list[Test]:
+    """The runs of one test function."""
+    if skip := EXPECTS_A_LAGGING_CACHE.get((suite, name)):
+        return [Test(suite, name, skip=skip), Test(suite, name, gates="EagerWatchProgress=false")]
+    return [Test(suite, name)]
+
+
 def build(suite: str) -> list[Test]:
     """Compiles a suite, and lists its chosen tests. With the flags of the part kube, both share Go's cache."""
     package, chosen = SUITES[suite]
@@ -111,7 +132,7 @@ def build(suite: str) -> list[Test]:
     sources = "".join(file.read_text(encoding="utf-8") for file in sorted(folder_of(package).glob("*_test.go")))
     names = re.findall(r"^func Test(\w+)\(\w+ \*testing\.T\)", sources, re.MULTILINE)
     omitted = WITHOUT_STORE.get(suite, set())
-    return [Test(suite, "Test" + name) for name in names if re.match(chosen, name) and name not in omitted]
+    return [test for name in names if re.match(chosen, name) and name not in omitted for test in runs_of(suite, "Test" + name)]
 
 
 def workplace(test: Test, scratch: str) -> Path:
@@ -124,6 +145,7 @@ def workplace(test: Test, scratch: str) -> Path:
 
 def run(test: Test, kind: str, server: Path) -> Result:
     """Runs a test on one server."""
+    functions = "|".join(filter(None, [RUNS_AFTER.get((test.suite, test.name)), test.name]))
     with tempfile.TemporaryDirectory() as scratch, test.log(kind).open("wb") as log:
         command: list[str | Path] = [
             "setpriv", "--pdeathsig", "KILL",
@@ -133,14 +155,17 @@ def run(test: Test, kind: str, server: Path) -> Result:
             "sh", "-c", WITH_ROUTE, "sh",
             "timeout", str(TIMEOUT_SECONDS + 60),
             sys.executable, HERE / "serve.py", server, scratch,
-            program(test.suite), f"-test.run=^{test.name}$", "-test.v=test2json", f"-test.timeout={TIMEOUT_SECONDS}s",
+            program(test.suite), f"-test.run=^({functions})$", f"-test.skip={test.skip}",
+            "-test.v=test2json", f"-test.timeout={TIMEOUT_SECONDS}s",
         ]
         variables = {"PATH": os.environ["PATH"] + ":/usr/sbin", "TMPDIR": scratch, "GOGC": "400"}
+        if test.gates:
+            variables["ETCHED_FEATURE_GATES"] = test.gates
         status = subprocess.run(command, cwd=workplace(test, scratch), env=variables, check=False,
                                 stdin=subprocess.DEVNULL, stdout=log, stderr=log).returncode
         used = Path(scratch, "used").exists()
     outcomes = set(RESULT.findall(test.log(kind).read_text(encoding="utf-8", errors="replace")))
-    subtests = {(outcome, name) for outcome, name in outcomes if name != test.name}
+    subtests = {(outcome, name) for outcome, name in outcomes if name.startswith(test.name + "/")}
     if status != 0 or ("PASS", test.name) not in outcomes:
         return Result(f"it has not passed (status {status})", subtests)
     return Result("" if used else "it has not used the server", subtests)
@@ -159,7 +184,9 @@ def compare(test: Test, servers: dict[str, Path]) -> Counter[str]:
             complaints.append(f"on {kind}, {result.failure}: {test.log(kind).relative_to(ROOT)}")
         complaints += [f"only on {kind}: {outcome} {name}" for outcome, name in sorted(result.subtests - common)[:10]]
     count["failed" if complaints else "passed"] += 1
-    verdict = f"{'FAIL' if complaints else 'ok  '} {test.suite} {test.name}"
+    verdict = f"{'FAIL' if complaints else 'ok  '} {' '.join(test.title())}"
+    if test.skip:
+        verdict += f" without {test.skip}"
     print("\n     ".join([verdict, *complaints]) + "\n", end="", flush=True)
     return count
 
