@@ -156,6 +156,10 @@ async fn run(
         if watches.on_response(&response) >= YIELD_THRESHOLD {
             yield_now().await;
         }
+        // The server has cancelled the last watch.
+        if watches.groups.is_empty() {
+            break;
+        }
     }
     // Unregister this stream, so that later groups open a new one.
     streams.open.borrow_mut().remove(&rights);
