@@ -150,11 +150,13 @@ pub struct Reader<S> {
     half_close: HalfCloseState,
     /// The time of EOF, and the timer that runs from then.
     end: Option<(Instant, Pin<Box<Sleep>>)>,
+    /// Whether the last write has blocked. None if there was no write since EOF was last hidden for one.
+    last_write: Option<Poll<()>>,
 }
 
 impl<S> Reader<S> {
     pub fn new(stream: S, half_close: HalfCloseState) -> Self {
-        Self { stream, half_close, end: None }
+        Self { stream, half_close, end: None, last_write: None }
     }
 
     pub const fn stream(&self) -> &S {
@@ -165,7 +167,13 @@ impl<S> Reader<S> {
     fn poll_eof(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.half_close.0.lock();
         if !state.is_responding {
-            return Poll::Ready(());
+            // The library may still buffer the end of the response. That is sent once a whole turn has written nothing.
+            let Some(write) = self.last_write else { return Poll::Ready(()) };
+            if write.is_ready() {
+                self.last_write = None;
+                cx.waker().wake_by_ref();
+            }
+            return Poll::Pending;
         }
         state.reader = Some(cx.waker().clone());
         state.has_client_closed = true;
@@ -210,7 +218,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Reader<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.last_write = Some(if written.is_ready() { Poll::Ready(()) } else { Poll::Pending });
+        written
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -224,7 +234,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Reader<S> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
 
@@ -248,6 +258,20 @@ mod tests {
         }
         drop(answering);
         assert!(reading.await.is_err());
+    }
+
+    #[tokio::test(flavor = "current_thread", start_paused = true)]
+    async fn the_end_is_hidden_while_a_write_waits_for_the_client() {
+        let (mut client, server) = tokio::io::duplex(4);
+        client.shutdown().await.expect("a half-close");
+        let mut reader = Reader::new(server, HalfCloseState::default());
+        let hour = Duration::from_secs(3600);
+        let written = tokio::time::timeout(hour, reader.write_all(b"response")).await;
+        assert!(written.is_err(), "only half of it fits");
+        assert!(tokio::time::timeout(hour, reader.read_u8()).await.is_err(), "EOF is hidden");
+        client.read_u32().await.expect("the first half");
+        reader.write_all(b"onse").await.expect("the second half");
+        assert!(reader.read_u8().await.is_err());
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
