@@ -60,16 +60,7 @@ impl Listener {
     pub(super) fn new(settings: &Settings) -> Result<Self, StartError> {
         raise_descriptors();
         let tcp = listen(&settings.listen_addr)?;
-        let pings = !settings.ping_interval.is_zero() && !settings.ping_timeout.is_zero();
-        let http2 = http2::Settings {
-            // Zero is no limit, as in Go's gRPC.
-            max_streams: match settings.max_streams {
-                0 => u32::MAX,
-                streams => streams,
-            },
-            keepalive: pings.then_some((settings.ping_interval, settings.ping_timeout)),
-            memory_limit: None,
-        };
+        let http2 = http2_settings(settings);
         let mut tls_acceptor = None;
         if let Some(info) = &settings.client_tls {
             tracing::info!("tls-info" = %info, "cipher-suites" = info.cipher_suites.join(","), "gRPC proxy server TLS");
@@ -125,6 +116,29 @@ impl Listener {
         };
         accept_loop(async || self.tcp.accept().await, dispatch).await
     }
+}
+
+fn http2_settings(settings: &Settings) -> http2::Settings {
+    let pings = !settings.ping_interval.is_zero() && !settings.ping_timeout.is_zero();
+    http2::Settings {
+        // Zero is no limit, as in Go's gRPC.
+        max_streams: match settings.max_streams {
+            0 => u32::MAX,
+            streams => streams,
+        },
+        keepalive: pings.then_some((settings.ping_interval, settings.ping_timeout)),
+        memory_limit: None,
+    }
+}
+
+/// Serves a client that has no address and uses no TLS.
+pub(super) fn spawn_in_memory<S>(proxy: &Rc<Proxy>, stream: S)
+where
+    S: AsyncRead + AsyncWrite + Unpin + 'static,
+{
+    let http2 = http2_settings(&proxy.settings);
+    let shared = Shared { proxy: Rc::clone(proxy), http2, secure: false, only_metrics: false };
+    tokio::task::spawn_local(serve_connection(shared, stream, SocketAddr::from(([0; 4], 0))));
 }
 
 /// Builds the TLS acceptor. Returns None if no certificate is configured.

@@ -33,11 +33,12 @@ mod watch;
 
 use std::rc::Rc;
 
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::LocalSet;
 
 use crate::StartError;
 pub use settings::{Resolver, Settings};
-pub use upstream::KeepAlive;
+pub use upstream::{Dialer, KeepAlive};
 
 use proxy::Proxy;
 
@@ -51,7 +52,7 @@ pub fn run(settings: Settings) -> Result<(), StartError> {
     LocalSet::new().block_on(&runtime, async {
         let listener = listen::Listener::new(&settings)?;
         let metrics = listen::Listener::for_metrics(&settings, &listener)?;
-        let proxy = Proxy::new(settings).await?;
+        let proxy = Proxy::new(settings, None).await?;
         members::register(&proxy);
         members::spawn_auto_sync(&proxy);
         if let Some(metrics) = metrics {
@@ -62,4 +63,22 @@ pub fn run(settings: Settings) -> Result<(), StartError> {
         listener.serve(proxy).await;
         Ok(())
     })
+}
+
+/// Like [`run`], but on the current `LocalSet` and without sockets, for the simulation. `accept` returns the next
+/// connection of a client.
+///
+/// # Errors
+/// The proxy cannot start.
+pub async fn run_in_memory<S: AsyncRead + AsyncWrite + Unpin + 'static>(
+    settings: Settings,
+    dialer: Dialer,
+    accept: impl AsyncFn() -> S,
+) -> Result<(), StartError> {
+    let proxy = Proxy::new(settings, Some(dialer)).await?;
+    members::register(&proxy);
+    members::spawn_auto_sync(&proxy);
+    loop {
+        listen::spawn_in_memory(&proxy, accept().await);
+    }
 }

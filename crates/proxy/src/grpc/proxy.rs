@@ -18,7 +18,7 @@ use super::ordering::{RevisionOrdering, linearizable};
 use super::outlet::Backlog;
 use super::renewals::Renewals;
 use super::settings::Settings;
-use super::upstream::{DialOptions, Upstream};
+use super::upstream::{DialOptions, Dialer, Upstream};
 use super::watch::Hub;
 use crate::StartError;
 
@@ -41,11 +41,14 @@ impl Proxy {
     ///
     /// # Errors
     /// No endpoints are found, or the certificates cannot be loaded.
-    pub(super) async fn new(settings: Settings) -> Result<Rc<Self>, StartError> {
+    pub(super) async fn new(
+        settings: Settings,
+        dialer: Option<Dialer>,
+    ) -> Result<Rc<Self>, StartError> {
         let found = settings.discovery.find().await?;
         let found: Vec<String> = found.into_iter().map(|found| found.url).collect();
         let endpoints = if found.is_empty() { &settings.endpoints } else { &found };
-        let dial = dial_options(&settings).map_err(StartError::line)?;
+        let dial = dial_options(&settings, dialer).map_err(StartError::line)?;
         if endpoints.is_empty() {
             return Err(StartError::line("etcdclient: no available endpoints"));
         }
@@ -117,7 +120,7 @@ impl Proxy {
 ///
 /// # Errors
 /// The TLS files cannot be used. The message matches etcd's.
-fn dial_options(settings: &Settings) -> Result<DialOptions, String> {
+fn dial_options(settings: &Settings, dialer: Option<Dialer>) -> Result<DialOptions, String> {
     if let Some(info) = &settings.server_tls {
         check_common_name(info)?;
     }
@@ -134,7 +137,7 @@ fn dial_options(settings: &Settings) -> Result<DialOptions, String> {
         tracing::info!("tls-info" = %info, "gRPC proxy client TLS");
     }
     let secure = settings.server_tls.is_some() || settings.skip_verify;
-    Ok(DialOptions { tls, secure, keep_alive: settings.keep_alive })
+    Ok(DialOptions { tls, secure, keep_alive: settings.keep_alive, dialer })
 }
 
 /// Rejects a certificate with a common name. With `--client-cert-auth`, the servers would treat every client as that

@@ -94,7 +94,10 @@ pub(super) async fn open(
     ready: &Arc<Notify>,
 ) -> io::Result<(Connection, impl Future<Output = ()> + use<>)> {
     let late = |_| io::Error::other("i/o timeout");
-    let stream = timeout(DIAL_TIMEOUT, endpoint.connect(&dial.tls)).await.map_err(late)??;
+    let stream = match &dial.dialer {
+        Some(dialer) => Box::new(dialer(&endpoint.authority)?),
+        None => timeout(DIAL_TIMEOUT, endpoint.connect(&dial.tls)).await.map_err(late)??,
+    };
     let socket = BufferedSocket::new(stream);
     let mut builder = Builder::new();
     builder

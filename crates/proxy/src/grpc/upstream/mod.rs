@@ -27,6 +27,7 @@ use h2::client::{ResponseFuture, SendRequest};
 use h2::{Reason, SendStream};
 use http::header::{CONTENT_TYPE, HeaderValue, TE};
 use http::{HeaderMap, Method, Request};
+use tokio::io::DuplexStream;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 use tonic::Status;
@@ -43,7 +44,12 @@ pub(super) struct DialOptions {
     /// Whether endpoints without a scheme use TLS.
     pub(super) secure: bool,
     pub(super) keep_alive: KeepAlive,
+    /// Takes the place of sockets in the simulation.
+    pub(super) dialer: Option<Dialer>,
 }
+
+/// Opens an in-memory connection to the endpoint with this `host:port`.
+pub type Dialer = Box<dyn Fn(&str) -> std::io::Result<DuplexStream>>;
 
 pub(super) struct Upstream {
     dial: Rc<DialOptions>,

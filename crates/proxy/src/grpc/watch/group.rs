@@ -2,12 +2,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::WatchCreateRequest;
 use http::HeaderValue;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::response::{Response, encode_watch_id};
 use crate::grpc::outlet::ResponseSender;
