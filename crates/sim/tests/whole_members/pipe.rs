@@ -32,6 +32,8 @@ struct Lane {
     bytes: usize,
     /// When the end of the stream arrives.
     ends_at: Option<Instant>,
+    /// Nothing arrives before this time.
+    stalled_until: Option<Instant>,
     is_reader_gone: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -41,7 +43,6 @@ struct State {
     route: Route,
     /// Indexed by the side that reads.
     lanes: [Lane; 2],
-    stalled_until: Instant,
     is_reset: bool,
 }
 
@@ -52,8 +53,18 @@ pub(crate) struct Link(Rc<RefCell<State>>);
 impl Link {
     /// Delivers nothing for `time`.
     pub(crate) fn stall(&self, time: Duration) {
-        let mut state = self.0.borrow_mut();
-        state.stalled_until = state.stalled_until.max(Instant::now() + time);
+        self.stall_lane(SERVER, time);
+        self.stall_responses(time);
+    }
+
+    /// Delivers nothing to the client for `time`.
+    pub(crate) fn stall_responses(&self, time: Duration) {
+        self.stall_lane(CLIENT, time);
+    }
+
+    fn stall_lane(&self, reader: usize, time: Duration) {
+        let lane = &mut self.0.borrow_mut().lanes[reader];
+        lane.stalled_until = lane.stalled_until.max(Some(Instant::now() + time));
     }
 
     /// Loses all bytes in flight, and fails both ends.
@@ -117,7 +128,7 @@ impl AsyncRead for Socket {
         let lane = &mut state.lanes[this.side];
         lane.reader = Some(cx.waker().clone());
         let next = lane.segments.front().map(|(arrives, _)| *arrives).or(lane.ends_at);
-        let Some(arrives) = next.map(|arrives| arrives.max(state.stalled_until)) else {
+        let Some(arrives) = next.and(next.max(lane.stalled_until)) else {
             return Poll::Pending;
         };
         if arrives > Instant::now() {
@@ -190,7 +201,7 @@ impl Port {
     /// Returns None if the port is closed.
     pub(crate) fn connect(&self, route: Route) -> Option<Socket> {
         let lanes = Default::default();
-        let state = State { route, lanes, stalled_until: Instant::now(), is_reset: false };
+        let state = State { route, lanes, is_reset: false };
         let link = Link(Rc::new(RefCell::new(state)));
         let end =
             |side| Socket { link: link.clone(), side, timer: Box::pin(sleep(Duration::ZERO)) };

@@ -7,61 +7,120 @@ use etched_fuzz::Rng;
 use etched_member::raft::stepped::Thread;
 use etched_proto::etcdserverpb as pb;
 use etched_sim::Loss;
+use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, ROOT, rpc};
+use super::liveness::Disturbance;
 use super::machine::{Machine, Slowness};
 use super::plan::{Fault, below, millis};
+use super::proxy;
+use super::workloads::members;
 use super::world::World;
+use crate::pipe::Link;
+
+/// A stopping member exits within this time after it has ended a stream of renewals.
+const LINGER: Duration = Duration::from_secs(2);
 
 pub(super) async fn inject(world: &Rc<World>, fault: Fault, rng: &mut Rng) {
     let machine = target(world, rng);
-    let shortest = millis(rng, &[20, 300, 1500, 4000, 4000, 9000]);
+    // Only a long fault shows whether clients are steered away in time.
+    let is_long = rng.chance(if world.settings.fault_count == 1 { 55 } else { 15 });
+    let shortest = millis(rng, if is_long { &[11_000] } else { &[20, 300, 1500, 4000, 4000] });
     let time = shortest + below(rng, shortest / 2);
-    let until = Instant::now() + time;
     world.log(format_args!("{fault:?} at m{} for {time:?}", machine.number));
     world.count("faults", 1);
+    // These have more than one target, or strike at an unknown time.
+    let is_wider = matches!(
+        fault,
+        Fault::CrashSoon | Fault::StopAll | Fault::CutLink | Fault::KillProxy | Fault::AddVoter
+    );
+    let disturbance = Disturbance {
+        fault,
+        machine: (!is_wider).then_some(machine.number),
+        hits_leader: machine.is_leader(),
+        began: Instant::now(),
+        until: Instant::now() + time,
+        ended: None,
+    };
+    world.liveness.during(disturbance, run(world, fault, machine, time, rng)).await;
+}
+
+async fn run(world: &Rc<World>, fault: Fault, machine: &Machine, time: Duration, rng: &mut Rng) {
+    let until = Instant::now() + time;
+    let slow_down = |thread, delay| machine.slowness.set(Some(Slowness { thread, delay, until }));
     match fault {
-        Fault::Kill => {
+        Fault::Kill | Fault::PowerCut => {
             machine.down_until.set(until);
-            machine.kill(loss(world, rng));
+            machine.kill(if fault == Fault::Kill { Loss::Process } else { power_loss(rng) });
         }
-        Fault::CrashSoon => crash_soon(machine, until, loss(world, rng), rng).await,
+        Fault::CrashSoon => crash_soon(machine, until, rng).await,
         Fault::Stop => stop(machine, until).await,
-        Fault::Freeze => {
-            machine.frozen_until.update(|frozen_until| frozen_until.max(until));
-            // A member notices only a pause of more than half an election timeout.
-            if time < world.settings.config.election_timeout {
-                world.delays.borrow_mut().push(Instant::now()..until);
+        Fault::StopAll => {
+            let spread = millis(rng, &[1, 40, 300]);
+            let stop_soon = |number| {
+                let world = Rc::clone(world);
+                let delay = below(rng, spread);
+                spawn_local(async move {
+                    sleep(delay).await;
+                    stop(&world.machines[number], until).await;
+                })
+            };
+            for stopping in Vec::from_iter((0..world.machines.len()).map(stop_soon)) {
+                stopping.await.expect("a panic ends the process");
             }
         }
-        Fault::Isolate => {
-            for other in &world.machines {
-                world.wires.cut(&machine.peer_url, &other.peer_url, time);
-                world.wires.cut(&other.peer_url, &machine.peer_url, time);
-            }
+        Fault::Freeze => freeze(world, machine, until),
+        Fault::Isolate => isolate(world, machine, time),
+        Fault::Exile => {
+            isolate(world, machine, time);
+            machine.kill(Loss::Process);
         }
         Fault::CutLink => {
             world.wires.cut(&rng.one_of(&world.machines).peer_url, &machine.peer_url, time);
         }
-        Fault::SlowDisk => {
-            let thread = rng.pick(&[Thread::Log, Thread::Apply, Thread::Apply, Thread::Flusher]);
-            let delay = millis(rng, &[50, 400, 60_000]);
-            machine.slowness.set(Some(Slowness { thread, delay, until }));
-        }
+        Fault::SlowDisk => match rng.pick(&[Thread::Log, Thread::Apply, Thread::Flusher]) {
+            Thread::Flusher => slow_down(Thread::Flusher, rng.pick(&[time / 10, time])),
+            thread => slow_down(thread, millis(rng, &[50, 400])),
+        },
+        Fault::HangLog => slow_down(Thread::Log, time),
+        Fault::HangApply => slow_down(Thread::Apply, time),
         Fault::StallConnections => {
             world.delays.borrow_mut().push(Instant::now()..until);
-            for link in machine.port.links().iter().filter(|_| rng.chance(70)) {
-                link.stall(time);
-            }
+            let stall = rng.pick(&[Link::stall, Link::stall_responses]);
+            machine
+                .port
+                .links()
+                .iter()
+                .filter(|_| rng.chance(70))
+                .for_each(|link| stall(link, time));
         }
         Fault::ResetConnections => {
-            machine.port.links().iter().filter(|_| rng.chance(70)).for_each(|link| link.reset());
-            return;
+            return machine.port.links().iter().filter(|_| rng.chance(70)).for_each(Link::reset);
         }
         Fault::MoveLeader => return move_leader(world, machine, rng).await,
+        Fault::KillProxy => {
+            world.proxy.killed.notify_one();
+            return sleep(proxy::DOWNTIME).await;
+        }
+        Fault::AddVoter => return members::add_voter(world, time, rng).await,
     }
     sleep(until - Instant::now()).await;
+}
+
+fn freeze(world: &World, machine: &Machine, until: Instant) {
+    machine.frozen_until.update(|frozen_until| frozen_until.max(until));
+    // A member notices only a pause of more than half an election timeout.
+    if until - Instant::now() < world.settings.config.election_timeout {
+        world.delays.borrow_mut().push(Instant::now()..until);
+    }
+}
+
+fn isolate(world: &World, machine: &Machine, time: Duration) {
+    for other in &world.machines {
+        world.wires.cut(&machine.peer_url, &other.peer_url, time);
+        world.wires.cut(&other.peer_url, &machine.peer_url, time);
+    }
 }
 
 fn target<'w>(world: &'w World, rng: &mut Rng) -> &'w Machine {
@@ -70,29 +129,32 @@ fn target<'w>(world: &'w World, rng: &mut Rng) -> &'w Machine {
     &world.machines[world.settings.victim.or(leader).unwrap_or(any)]
 }
 
-fn loss(world: &World, rng: &mut Rng) -> Loss {
+fn power_loss(rng: &mut Rng) -> Loss {
     let torn = Loss::Torn(rng.next_u64());
-    match world.settings.victim {
-        Some(_) => Loss::Process,
-        None => rng.pick(&[Loss::Process, Loss::Process, Loss::Unsynced, torn]),
-    }
+    rng.pick(&[Loss::Unsynced, torn])
 }
 
-async fn crash_soon(machine: &Machine, until: Instant, loss: Loss, rng: &mut Rng) {
+async fn crash_soon(machine: &Machine, until: Instant, rng: &mut Rng) {
     if machine.api().is_some() {
         machine.down_until.set(until);
-        machine.crash_loss.set(loss);
+        machine.crash_loss.set(if rng.chance(50) { Loss::Process } else { power_loss(rng) });
         machine.disk.crash_after(rng.below_u64(30));
         sleep(until - Instant::now()).await;
         machine.disarm_crash();
     }
 }
 
+/// Waits until the process has exited. It must renew leases until shortly before that.
 async fn stop(machine: &Machine, until: Instant) {
+    let began = Instant::now();
     let exits = machine.exits.get();
     machine.down_until.set(until);
     machine.stop.send_replace(true);
     while machine.is_running.get() && machine.exits.get() == exits {
+        let lingers =
+            machine.renewals_ended_at.get().is_some_and(|at| began <= at && at.elapsed() > LINGER);
+        let is_excused = machine.frozen_until.get() > began;
+        assert!(!lingers || is_excused, "a stop ends renewals long before the exit");
         sleep(Duration::from_millis(100)).await;
     }
 }

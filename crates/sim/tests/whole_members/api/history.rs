@@ -21,6 +21,8 @@ pub(super) const GUEST: &str = "guest";
 pub(super) const SECRETS: &str = "s/";
 /// The prefix of the other ordinary keys. Each value under these two prefixes begins with a unique number and a colon.
 pub(super) const KEYS: &str = "k/";
+/// The prefix of the keys that bursts write. Their values are numbered too.
+pub(super) const BULK: &str = "b/";
 
 /// A range of keys, as in a request.
 #[derive(Debug, Clone)]
@@ -88,6 +90,8 @@ pub(super) struct History {
     pub(super) leases: BTreeMap<i64, Lease>,
     pub(super) rights: Rights,
     pub(super) password_changes: u64,
+    /// The results of HashKV, by compact revision and revision.
+    pub(super) hashes: BTreeMap<(i64, i64), u32>,
 }
 
 impl History {
@@ -120,7 +124,8 @@ impl History {
         for event in &events {
             let kv = event.kv.as_ref().expect("an event has a key");
             let value = (event.r#type() == EventType::Put).then(|| kv.clone());
-            if value.is_some() && [KEYS, SECRETS].iter().any(|it| kv.key.starts_with(it.as_bytes()))
+            if value.is_some()
+                && [KEYS, SECRETS, BULK].iter().any(|it| kv.key.starts_with(it.as_bytes()))
             {
                 let id = number_of(&kv.value);
                 assert!(
@@ -204,6 +209,11 @@ impl History {
     /// Returns the time at which a revision was first applied on any machine.
     pub(super) fn time_of(&self, revision: i64) -> Instant {
         *self.applied_at[&revision].values().min().expect("one has applied it")
+    }
+
+    /// The last revision that any machine had applied at `time`.
+    pub(super) fn revision_at(&self, time: Instant) -> i64 {
+        self.events.keys().rev().copied().find(|it| self.time_of(*it) <= time).unwrap_or(1)
     }
 
     pub(super) fn applied_at(&self, machine: usize, revision: i64) -> Option<Instant> {

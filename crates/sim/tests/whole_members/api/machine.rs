@@ -1,6 +1,7 @@
 //! One machine, as faults and clients see it: its disk, its client port, and the controls for its process.
 
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use tokio::time::Instant;
 
 use crate::operator::site::initial;
 use crate::pipe::Port;
+
+pub(super) const FIRST_CLIENT_PORT: usize = 101;
 
 /// A period during which each turn of one thread is delayed by a slow disk.
 #[derive(Debug, Clone, Copy)]
@@ -25,7 +28,8 @@ pub(super) struct Machine {
     pub(super) number: usize,
     pub(super) peer_url: String,
     pub(super) disk: SimDisk,
-    pub(super) port: Port,
+    pub(super) client_url: String,
+    pub(super) port: Rc<Port>,
     /// The services of the running member.
     pub(super) api: RefCell<Option<Arc<Api>>>,
     pub(super) is_running: Cell<bool>,
@@ -40,6 +44,10 @@ pub(super) struct Machine {
     pub(super) slowness: Cell<Option<Slowness>>,
     /// What the machine loses if its disk crashes.
     pub(super) crash_loss: Cell<Loss>,
+    /// When this process has last restarted its member to install a snapshot.
+    pub(super) snapshot_at: Cell<Option<Instant>>,
+    /// When this process has first ended a stream of renewals because it stops.
+    pub(super) renewals_ended_at: Cell<Option<Instant>>,
 }
 
 impl Machine {
@@ -48,7 +56,8 @@ impl Machine {
             number,
             peer_url: initial(number).peer_urls.remove(0),
             disk: SimDisk::new(),
-            port: Port::default(),
+            client_url: format!("http://127.0.0.1:{}", FIRST_CLIENT_PORT + number),
+            port: Rc::default(),
             api: RefCell::default(),
             is_running: Cell::new(false),
             exits: Cell::new(0),
@@ -58,6 +67,8 @@ impl Machine {
             frozen_until: Cell::new(Instant::now()),
             slowness: Cell::new(None),
             crash_loss: Cell::new(Loss::Process),
+            snapshot_at: Cell::new(None),
+            renewals_ended_at: Cell::new(None),
         }
     }
 

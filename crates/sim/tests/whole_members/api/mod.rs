@@ -12,8 +12,10 @@ mod client;
 mod entropy;
 mod faults;
 mod history;
+mod liveness;
 mod machine;
 mod plan;
+mod proxy;
 mod script;
 mod server;
 mod workloads;
@@ -75,6 +77,13 @@ fn run(seed: u64) -> Outcome {
 fn run_here(seed: u64, actions: &[usize]) {
     // Install a hook, because tokio would otherwise swallow a task's panic.
     std::panic::set_hook(Box::new(|panic| {
+        // A debug assertion of h2 can fail when a kill drops a connection, which a real kill does not.
+        let file = panic.location().map_or("", |location| location.file());
+        if file.contains("/h2-")
+            && panic.payload_as_str().is_some_and(|it| it.contains("has_streams"))
+        {
+            return;
+        }
         eprintln!("{panic}");
         std::process::exit(1);
     }));

@@ -24,27 +24,43 @@ pub(super) enum Workload {
     Observe,
     /// A user whose rights the administrator changes.
     Guest,
+    GuestWatch,
     ChangeRights,
     EnableAuth,
     Compact,
     Defragment,
+    /// Writes large values without a pause.
+    Burst,
+    /// Asks members about their state.
+    Inspect,
+    ChangeRole,
     AddLearner,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     Kill,
+    /// Loses unsynced data, and leaves the clients' connections silent.
+    PowerCut,
     /// The disk fails at one of its next operations.
     CrashSoon,
     Stop,
+    StopAll,
     Freeze,
     Isolate,
+    /// The member restarts, and cannot reach the peer ports of the others.
+    Exile,
     /// One member cannot reach one other member.
     CutLink,
     SlowDisk,
+    HangLog,
+    HangApply,
     StallConnections,
     ResetConnections,
     MoveLeader,
+    KillProxy,
+    /// The administrator adds a voter that never starts, and removes it later.
+    AddVoter,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -69,6 +85,16 @@ pub(super) enum Auth {
     On,
 }
 
+/// The subject that most clients of a run deal with. Many bugs need several such clients at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Focus {
+    Calls,
+    Watches,
+    Leases,
+    Locks,
+    Rights,
+}
+
 pub(super) struct Settings {
     pub(super) seed: u64,
     pub(super) size: usize,
@@ -86,6 +112,23 @@ pub(super) struct Settings {
     /// If set, all faults hit this machine, and none is silent. Go clients that know all endpoints must then keep their
     /// leases.
     pub(super) victim: Option<usize>,
+    /// The kinds of faults that may occur.
+    pub(super) faults: Vec<Fault>,
+    pub(super) fault_count: usize,
+    pub(super) focus: Focus,
+    pub(super) has_bursts: bool,
+    pub(super) proxy: Option<ProxySettings>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ProxySettings {
+    /// The percentage of gRPC clients that use the proxy.
+    pub(super) share: u64,
+    /// How many members it knows at its start.
+    pub(super) endpoints: usize,
+    pub(super) latency: Duration,
+    pub(super) sync_interval: Duration,
+    pub(super) ordering: bool,
 }
 
 pub(super) struct Plan {
@@ -119,6 +162,7 @@ fn near_fault(workload: Workload, fault: Duration, rng: &mut Rng) -> Duration {
         Workload::ChangeRights | Workload::EnableAuth | Workload::Compact => {
             fault + below(rng, distance)
         }
+        _ if rng.chance(25) => below(rng, fault),
         _ => fault - below(rng, distance),
     }
 }
@@ -134,31 +178,55 @@ pub(super) fn millis(rng: &mut Rng, choices: &[u64]) -> Duration {
 }
 
 fn settings(seed: u64, rng: &mut Rng) -> Settings {
-    let size = if rng.chance(85) { 3 } else { rng.pick(&[1, 1, 5]) };
+    let size = if rng.chance(82) { 3 } else { rng.pick(&[1, 1, 5]) };
     let tiny = Budgets {
         hard_limit: None,
         requests: rng.pick(&[100 << 10, 1 << 20]),
         responses: rng.pick(&[100 << 10, 1 << 20]),
         ..Budgets::for_limit(Some(rng.pick(&[1 << 20, 64 << 20])))
     };
+    let focus = rng.pick(&[
+        Focus::Calls,
+        Focus::Watches,
+        Focus::Watches,
+        Focus::Leases,
+        Focus::Locks,
+        Focus::Locks,
+        Focus::Rights,
+    ]);
+    let auth = rng.pick(&[Auth::Off, Auth::Off, Auth::Later, Auth::On, Auth::On]);
+    let victim = (size > 1 && rng.chance(25)).then(|| rng.below(size));
+    let proxy = rng.chance(if focus == Focus::Watches { 55 } else { 25 }).then(|| ProxySettings {
+        share: rng.pick(&[40, 90]),
+        endpoints: rng.pick(&[1, 2, size, size, size]).min(size),
+        latency: millis(rng, &[0, 1, 8]),
+        sync_interval: millis(rng, &[0, 0, 7000]),
+        ordering: rng.chance(30),
+    });
     Settings {
         seed,
         size,
         config: config(rng),
         budgets: rng.pick(&[Budgets::default(), tiny]),
         catch_up: etched_watch::Budget { records: rng.pick(&[20, 10_000]), ..Default::default() },
-        auth: rng.pick(&[Auth::Off, Auth::Off, Auth::Later, Auth::On, Auth::On]),
-        peer_latency: millis(rng, &[1, 1, 5, 25]),
+        auth: if focus == Focus::Rights && auth == Auth::Off { Auth::On } else { auth },
+        peer_latency: millis(rng, &[1, 5, 25]),
         thread_delay: millis(rng, &[0, 1, 4]),
         pool_delay: millis(rng, &[0, 1, 5]),
         large_values: rng.pick(&[0, 0, 3, 30]),
-        victim: (size > 1 && rng.chance(25)).then(|| rng.below(size)),
+        victim,
+        faults: fault_kinds(victim.is_some(), proxy.is_some(), rng),
+        // Most promises about time hold only during a single fault.
+        fault_count: rng.pick(&[1, 1, 1, 1, 1, 2, 3, 5, 8]),
+        focus,
+        has_bursts: focus == Focus::Watches && rng.chance(25),
+        proxy,
     }
 }
 
 fn config(rng: &mut Rng) -> Config {
     let gates = [
-        (Gate::RedirectClients, 50),
+        (Gate::RedirectClients, 60),
         (Gate::FastFailover, 75),
         (Gate::EagerWatchProgress, 75),
         (Gate::HideUnjoinedMember, 75),
@@ -173,6 +241,7 @@ fn config(rng: &mut Rng) -> Config {
         lease_checkpoint_interval: Duration::from_secs(3),
         watch_progress_interval: millis(rng, &[700, 600_000]),
         auth: AuthConfig { bcrypt_cost: 4, ..AuthConfig::default() },
+        max_request_bytes: 256 << 10,
         cache_bytes: 1 << 20,
         log_segment_bytes: 256 << 10,
         checkpoint_log_bytes: rng.pick(&[20_000, 1 << 20]),
@@ -182,38 +251,53 @@ fn config(rng: &mut Rng) -> Config {
     }
 }
 
-fn faults(settings: &Settings, rng: &mut Rng) -> Vec<Action> {
+fn fault_kinds(has_victim: bool, has_proxy: bool, rng: &mut Rng) -> Vec<Fault> {
     use Fault::*;
-    let mut kinds = vec![Kill, Stop, Isolate, Isolate, SlowDisk, ResetConnections, MoveLeader];
-    if settings.victim.is_none() {
-        kinds.extend([CrashSoon, Freeze, Freeze, CutLink, StallConnections]);
+    let mut kinds = vec![Kill, Stop, Stop, Stop, Isolate, Isolate, Isolate, Isolate, Exile, Exile];
+    kinds.extend([SlowDisk, HangLog, HangApply, HangApply, ResetConnections, MoveLeader]);
+    if !has_victim {
+        kinds.extend([PowerCut, CrashSoon, StopAll, Freeze, Freeze, Freeze, CutLink]);
+        kinds.extend([StallConnections, AddVoter]);
+        kinds.extend(if has_proxy { &[KillProxy, StallConnections, Freeze][..] } else { &[] });
     }
-    let kinds: Vec<Fault> = (0..rng.pick(&[1, 2, 3, 8])).map(|_| rng.pick(&kinds)).collect();
-    let count = rng.pick(&[0, 2, 3, 3, 5, 8]);
+    (0..rng.pick(&[1, 2, 3, 8])).map(|_| rng.pick(&kinds)).collect()
+}
+
+fn faults(settings: &Settings, rng: &mut Rng) -> Vec<Action> {
     let fault = |_| Action {
         at: Duration::from_secs(3) + below(rng, LENGTH / 2),
-        kind: Kind::Fault(rng.pick(&kinds)),
+        kind: Kind::Fault(rng.pick(&settings.faults)),
         seed: rng.next_u64(),
     };
-    (0..count).map(fault).collect()
+    (0..settings.fault_count).map(fault).collect()
 }
 
 fn workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {
     use Workload::*;
+    let in_focus =
+        |focus, many: &'static [usize], few| if settings.focus == focus { many } else { few };
     let mut counts: Vec<(Workload, &[usize])> = vec![
-        (Keys, &[1, 2, 4]),
-        (Watch, &[0, 1, 3]),
-        (Lease, &[0, 2, 4]),
-        (Lock, &[0, 4, 6]),
-        (Compact, &[0, 1, 6]),
-        (Defragment, &[0, 0, 2]),
-        (AddLearner, &[0, 0, 0, 2]),
+        (Keys, in_focus(Focus::Calls, &[4, 7], &[1, 2])),
+        (Watch, in_focus(Focus::Watches, &[4, 8], &[0, 0, 1])),
+        (Lease, in_focus(Focus::Leases, &[5, 9], &[0, 0, 2])),
+        (Lock, in_focus(Focus::Locks, &[5, 8], &[0, 0, 0, 3])),
+        (Compact, in_focus(Focus::Watches, &[2, 6], &[0, 1, 3])),
+        (Inspect, in_focus(Focus::Calls, &[2, 5], &[0, 0, 1])),
+        (Defragment, &[0, 0, 0, 2]),
+        (Burst, if settings.has_bursts { &[1, 2] } else { &[0] }),
+        (AddLearner, &[0, 0, 0, 0, 2]),
     ];
-    if rng.chance(35) {
+    if rng.chance(if settings.focus == Focus::Locks { 35 } else { 5 }) {
         counts.extend([(Campaign, &[2, 4][..]), (Observe, &[1])]);
     }
     if settings.auth != Auth::Off {
-        counts.extend([(Guest, &[1, 3][..]), (ChangeRights, &[2, 8])]);
+        counts.push((Guest, in_focus(Focus::Rights, &[5, 8], &[0, 1])));
+        counts.push((ChangeRights, in_focus(Focus::Rights, &[3, 8], &[0, 2])));
+        counts.push((GuestWatch, in_focus(Focus::Rights, &[1, 2], &[0])));
+        counts.push((ChangeRole, &[0, 0, 0, 1]));
+    }
+    if settings.auth != Auth::Off && settings.focus == Focus::Watches {
+        counts.extend([(GuestWatch, &[1, 3][..]), (ChangeRights, &[1])]);
     }
     if settings.auth == Auth::Later {
         counts.push((EnableAuth, &[1]));

@@ -9,9 +9,10 @@ use etched_sim::Loss;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::plan::{Action, Kind, LENGTH, Plan};
+use super::liveness::Disturbance;
+use super::plan::{Action, Fault, Kind, LENGTH, Plan};
 use super::world::{Task, World};
-use super::{Outcome, faults, server, workloads};
+use super::{Outcome, faults, proxy, server, workloads};
 use crate::cluster::with_clock;
 
 /// How long each final condition may take. It exceeds the longest fault plus the longest TTL.
@@ -27,11 +28,27 @@ pub(super) fn run(Plan { settings, actions }: Plan) -> Outcome {
             spawn_local(server::live(Rc::clone(&world), number));
         }
         until(|| unpublished(&world), "a new cluster does not start").await;
+        let proxy = Task::spawn(proxy::live(Rc::clone(&world)));
         workloads::admin::add_users(&world, &mut rng).await;
         play(&world, &actions).await;
         until(|| live_leases(&world), "a lease does not expire").await;
-        until(|| busy_resources(&world), "a budget or queue does not drain").await;
-        world.disturb(restart_all(&world)).await;
+        // The proxy may keep only its connections.
+        let busy =
+            || busy_resources(&world).into_iter().filter(|it| !it.starts_with("connections"));
+        until(|| busy().collect(), "a budget or queue does not drain").await;
+        drop(proxy);
+        until(|| busy_resources(&world), "a connection stays open").await;
+        let began = Instant::now();
+        let fault = Fault::PowerCut;
+        let power_cut = Disturbance {
+            fault,
+            machine: None,
+            hits_leader: true,
+            began,
+            until: began,
+            ended: None,
+        };
+        world.liveness.during(power_cut, restart_all(&world)).await;
         workloads::keys::read_everywhere(&world, &mut rng).await;
         world.outcome()
     };
@@ -49,7 +66,7 @@ async fn play(world: &Rc<World>, actions: &[Action]) {
             let rng = &mut Rng::new(action.seed);
             match action.kind {
                 Kind::Workload(workload) => workloads::run(&world, workload, rng).await,
-                Kind::Fault(fault) => world.disturb(faults::inject(&world, fault, rng)).await,
+                Kind::Fault(fault) => faults::inject(&world, fault, rng).await,
             }
         });
         tasks.push((action, task));

@@ -48,16 +48,22 @@ use crate::pipe::Port;
 const STEP: Duration = Duration::from_millis(50);
 /// A member that takes more turns than this without sleeping is in a busy loop.
 const TURNS_MAX: usize = 100_000;
+/// A member that has received a snapshot closes its connections within this time.
+const SNAPSHOT_DRAIN: Duration = Duration::from_millis(500);
 
 /// Runs the processes of a machine, one after the other.
 pub(super) async fn live(world: Rc<World>, number: usize) {
     let machine = &world.machines[number];
+    let port = Rc::clone(&machine.port);
+    world.wires.client_ports.borrow_mut().insert(machine.client_url.clone(), port);
     loop {
         while Instant::now() < machine.down_until.get() {
             sleep_until(machine.down_until.get()).await;
         }
         machine.stop.send_replace(false);
         machine.is_running.set(true);
+        machine.snapshot_at.take();
+        machine.renewals_ended_at.take();
         let server = Server::new(&world, number);
         let config = server.process.config.clone();
         let supervisor = Supervisor::new(&server, machine.disk.clone(), config, None, false);
@@ -88,6 +94,8 @@ struct Server {
     number: usize,
     process: Process,
     kept: Cell<Option<KeptState>>,
+    /// Whether an earlier run of the member in this process was published.
+    was_published: Cell<bool>,
 }
 
 /// One run of the member.
@@ -183,6 +191,8 @@ impl Host for Server {
         }
         if mode == StopMode::Restart {
             self.world.count("snapshots", 1);
+            self.machine().snapshot_at.set(Some(Instant::now()));
+            self.was_published.set(api.member.lifecycle.is_published());
             self.kept.set(Some(KeptState::take(&api.member, Arc::clone(&api.held_keys))));
         }
         self.process.close();
@@ -213,6 +223,7 @@ impl Server {
             config: Config {
                 name: initial(number).name,
                 advertise_peer_urls: initial(number).peer_urls,
+                advertise_client_urls: vec![machine.client_url.clone()],
                 initial_cluster: (0..settings.size).map(initial).collect(),
                 ..settings.config.clone()
             },
@@ -223,7 +234,8 @@ impl Server {
             seed: settings.seed ^ machine.exits.get(),
             stop: machine.stop.subscribe(),
         };
-        Self { world: Rc::clone(world), number, process, kept: Cell::new(None) }
+        let world = Rc::clone(world);
+        Self { world, number, process, kept: Cell::new(None), was_published: Cell::new(false) }
     }
 
     fn machine(&self) -> &Machine {
@@ -235,7 +247,11 @@ impl Server {
         let machine = self.machine();
         let member = &api.member;
         let accepting = async {
-            until_port_opens(member, is_restart).await;
+            tokio::select! {
+                biased;
+                () = until_port_opens(member, is_restart) => {}
+                () = self.check_port_opens(member) => {}
+            }
             machine.port.discard_closed();
             let clients = accept(api, &machine.port, Service::GrpcAndHttp, stop);
             tokio::join!(clients, visibility::run(member));
@@ -258,10 +274,46 @@ impl Server {
                 }
                 _ = member.lifecycle.wait_for(|phase| phase.stop_reason().is_some()) => {}
             }
-            end_service(member, stop, &api.locking, async |time| sleep(time).await).await;
+            let began = Instant::now();
+            tokio::select! {
+                biased;
+                () = end_service(member, stop, &api.locking, async |time| sleep(time).await) => {}
+                () = self.check_waits_for_others() => {}
+            }
+            began
         };
-        tokio::join!(until_stopped, stopping);
+        let ((), began) = tokio::join!(until_stopped, stopping);
         let _ = timeout(member.config.request_timeout(), api.draining.closed()).await;
+        let restarts = member.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot);
+        let is_late = restarts
+            && !*machine.stop.borrow()
+            && began.max(machine.frozen_until.get()).elapsed() > SNAPSHOT_DRAIN;
+        assert!(!is_late, "clients delay the installation of a snapshot: m{}", self.number);
+    }
+
+    /// After a snapshot, a member that has served clients must accept them as soon as it knows a leader. Never returns.
+    async fn check_port_opens(&self, member: &MemberState) {
+        let is_ready = || self.was_published.get() && member.leader().is_some();
+        self.fail_after(2 * STEP, "a member accepts no clients after a snapshot", is_ready).await;
+    }
+
+    /// A member must not delay its stop for the sake of others that have exited. Never returns.
+    async fn check_waits_for_others(&self) {
+        let others = || self.world.machines.iter().filter(|other| other.number != self.number);
+        let is_alone = || others().all(|other| !other.is_running.get());
+        // A follower needs up to two election timeouts to notice that its leader is gone.
+        let patience = 3 * self.world.settings.config.election_timeout;
+        self.fail_after(patience, "a stop waits for members that have exited", is_alone).await;
+    }
+
+    /// Fails once `is_wrong` has been true for `patience`. The time in which the machine is frozen does not count.
+    async fn fail_after(&self, patience: Duration, failure: &str, is_wrong: impl Fn() -> bool) {
+        let mut time = Duration::ZERO;
+        while time < patience {
+            sleep(STEP).await;
+            time = if is_wrong() { time + STEP } else { Duration::ZERO };
+        }
+        panic!("{failure}: m{}", self.number);
     }
 
     /// Alternates between the network thread, which is `serving`, and the other threads, until `serving` ends.

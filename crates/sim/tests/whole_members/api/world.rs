@@ -4,20 +4,21 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::fmt::Arguments;
 use std::ops::Range;
 use std::rc::Rc;
-use std::time::Duration;
 
+use etched_member::state::gate::Gate;
+use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::Instant;
 
 use super::Outcome;
 use super::history::History;
+use super::liveness::Liveness;
 use super::machine::Machine;
 use super::plan::Settings;
+use super::proxy::{PROXY, Proxy};
 use crate::operator::network::Wires;
+use crate::pipe::Port;
 use crate::sum::Sum;
-
-/// After this time without a fault, the cluster must work. It covers an election, a snapshot, and a request timeout.
-const RECOVERY: Duration = Duration::from_secs(8);
 
 pub(super) struct World {
     pub(super) settings: Settings,
@@ -26,8 +27,10 @@ pub(super) struct World {
     history: RefCell<History>,
     /// Clients start no new work after this time.
     pub(super) ends_at: Cell<Instant>,
-    active_faults: Cell<usize>,
-    last_fault_ended: Cell<Option<Instant>>,
+    pub(super) liveness: Liveness,
+    pub(super) proxy: Proxy,
+    /// Notified when the holder of a lock or the leader of an election begins to release it.
+    pub(super) releasing: Notify,
     /// The periods in which a request may have been delayed without its member knowing.
     pub(super) delays: RefCell<Vec<Range<Instant>>>,
     outcome: RefCell<Outcome>,
@@ -40,11 +43,12 @@ impl World {
         Rc::new(Self {
             wires: Wires::new(settings.peer_latency),
             machines: (0..settings.size).map(Machine::new).collect(),
+            liveness: Liveness::new(settings.size),
             settings,
             history: RefCell::default(),
             ends_at: Cell::new(Instant::now()),
-            active_faults: Cell::new(0),
-            last_fault_ended: Cell::new(None),
+            proxy: Proxy::default(),
+            releasing: Notify::new(),
             delays: RefCell::default(),
             outcome: RefCell::default(),
             began: Instant::now(),
@@ -60,19 +64,17 @@ impl World {
         Instant::now() >= self.ends_at.get()
     }
 
-    /// Runs a fault. The cluster is required to recover only after the fault has ended.
-    pub(super) async fn disturb(&self, fault: impl Future<Output = ()>) {
-        self.active_faults.update(|count| count + 1);
-        fault.await;
-        self.active_faults.update(|count| count - 1);
-        self.last_fault_ended.set(Some(Instant::now()));
+    pub(super) fn is_healthy_since(&self, time: Instant) -> bool {
+        self.liveness.is_healthy_since(time)
     }
 
-    /// Whether the cluster has been free of faults and their after-effects since `time`, so that no failure is
-    /// acceptable.
-    pub(super) fn is_healthy_since(&self, time: Instant) -> bool {
-        self.active_faults.get() == 0
-            && self.last_fault_ended.get().is_none_or(|ended| ended + RECOVERY <= time)
+    /// The client port of a machine or of the proxy.
+    pub(super) fn port(&self, machine: usize) -> &Port {
+        if machine == PROXY { &self.proxy.port } else { &self.machines[machine].port }
+    }
+
+    pub(super) fn has(&self, gate: Gate) -> bool {
+        self.settings.config.has(gate)
     }
 
     /// Counts something that has happened, and returns the new total.

@@ -159,6 +159,8 @@ impl PeerHttp for Dialer {
 
 pub(crate) struct Wires {
     listeners: RefCell<BTreeMap<String, Listener>>,
+    /// The ports for clients, by URL. Cuts do not affect them.
+    pub(crate) client_ports: RefCell<BTreeMap<String, Rc<Port>>>,
     /// The one-way latency.
     delay: Duration,
     /// The time until which traffic from the first URL to the second is dropped.
@@ -172,6 +174,7 @@ impl Wires {
         let (sender, mut calls) = mpsc::unbounded_channel();
         let wires = Rc::new(Self {
             listeners: RefCell::default(),
+            client_ports: RefCell::default(),
             delay,
             cuts: RefCell::default(),
             calls: sender,
@@ -325,6 +328,15 @@ impl Wires {
             caller.closed().await;
             return None;
         }
+        let route = Route { latency: Duration::ZERO, buffer_bytes: usize::MAX };
+        let client_port = self.client_ports.borrow().get(&to).cloned();
+        if let Some(port) = client_port {
+            let response = tokio::select! {
+                response = http1::exchange(port.connect(route)?, request, false) => response?,
+                () = caller.closed() => return None,
+            };
+            return caller.send(response).ok();
+        }
         let listener = self.listeners.borrow().get(&to)?.clone();
         let response = match listener {
             Listener::Standby(pages) if request.uri() == STATUS => {
@@ -332,7 +344,6 @@ impl Wires {
             }
             Listener::Standby(_) => return None,
             Listener::Member(peer) if peer.port.is_some() => {
-                let route = Route { latency: Duration::ZERO, buffer_bytes: usize::MAX };
                 let socket = peer.port.as_ref()?.connect(route)?;
                 drop(peer);
                 tokio::select! {

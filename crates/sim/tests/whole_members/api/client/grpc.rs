@@ -11,7 +11,7 @@ use http::{HeaderMap, Request};
 use prost::Message;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::super::world::World;
@@ -19,7 +19,7 @@ use super::Place;
 use crate::pipe::{Link, Route, Socket};
 
 /// The error message for a call that the server did not start processing. gRPC retries such a call.
-pub(super) const REFUSED: &str = "the stream was refused";
+pub(crate) const REFUSED: &str = "the stream was refused";
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// A connection whose handshake is complete.
@@ -48,8 +48,8 @@ impl Channel {
         changed: &Notify,
     ) {
         loop {
-            let place = Place { machine, process: world.machines[machine].exits.get() };
-            match world.machines[machine].port.connect(route) {
+            let place = Place::of(world, machine);
+            match world.port(machine).connect(route) {
                 Some(socket) => _ = self.serve(socket, place, window, changed).await,
                 None => sleep(RECONNECT_DELAY).await,
             }
@@ -94,7 +94,14 @@ impl Channel {
             self.retired.notify_waiters();
             return None;
         };
-        Some(Stream { place, requests, response, body: None, received: BytesMut::new() })
+        Some(Stream {
+            place,
+            requests,
+            response,
+            body: None,
+            received: BytesMut::new(),
+            received_at: Instant::now(),
+        })
     }
 }
 
@@ -105,6 +112,8 @@ pub(crate) struct Stream {
     response: ResponseFuture,
     body: Option<RecvStream>,
     received: BytesMut,
+    /// When the stream has last received bytes, or else when it was opened.
+    pub(crate) received_at: Instant,
 }
 
 impl Stream {
@@ -142,6 +151,7 @@ impl Stream {
             let Some(data) = body.data().await.transpose().map_err(broken)? else { break };
             let _ = body.flow_control().release_capacity(data.len());
             self.received.extend_from_slice(&data);
+            self.received_at = Instant::now();
         }
         let trailers = body.trailers().await.map_err(broken)?.expect("a response has trailers");
         let status = Status::from_header_map(&trailers).expect("trailers have a status");

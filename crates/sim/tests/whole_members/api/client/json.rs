@@ -47,5 +47,8 @@ pub(super) async fn call<M: Message + Default>(
 fn status(json: &Value) -> Status {
     let error = json.get("error").filter(|error| error.is_object()).unwrap_or(json);
     let code = error["code"].as_i64().expect("an error has a code");
+    // Clients of etcd 3.5 read these fields.
+    let is_complete = error["grpc_code"] == code || error["error"] == error["message"];
+    assert!(is_complete, "a JSON error lacks a field: {json}");
     Status::new(Code::from_i32(code as i32), error["message"].as_str().unwrap_or_default())
 }

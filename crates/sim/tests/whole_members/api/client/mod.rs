@@ -6,10 +6,12 @@
 
 mod grpc;
 mod json;
+mod promises;
 pub(super) mod rpc;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -19,15 +21,17 @@ use etched_proto::etcdserverpb as pb;
 use http::{HeaderMap, HeaderValue};
 use prost::Message;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
 
 use super::history::GUEST;
 use super::plan::{Auth, below, millis};
+use super::proxy::PROXY;
 use super::world::{Task, World};
 use crate::pipe::Route;
-pub(super) use grpc::Stream;
-use grpc::{Balancer, Channel, REFUSED};
+use grpc::{Balancer, Channel};
+pub(super) use grpc::{REFUSED, Stream};
+use promises::DEPARTED;
 use rpc::Rpc;
 
 /// The users, other than the guest. Each has the role of the same name.
@@ -54,6 +58,21 @@ pub(super) enum Style {
 pub(super) struct Place {
     pub(super) machine: usize,
     pub(super) process: u64,
+}
+
+impl Place {
+    fn of(world: &World, machine: usize) -> Self {
+        Self { machine, process: world.machines.get(machine).map_or(0, |it| it.exits.get()) }
+    }
+}
+
+/// What the attempts of one call have done so far.
+#[derive(Default)]
+struct Trail {
+    /// Where each attempt went, including those to log in.
+    places: Vec<Place>,
+    /// If the client leaves before this time, the member must drop the last attempt.
+    held_until: Option<Instant>,
 }
 
 struct Token {
@@ -110,7 +129,11 @@ impl Client {
         let size = world.machines.len();
         let first = rng.below(size);
         let count = rng.pick(&[1, 2, size, size]).min(size);
-        let endpoints = (first..first + count).map(|number| number % size).collect();
+        let share = world.settings.proxy.map_or(0, |proxy| proxy.share);
+        let endpoints = match style != Style::Json && rng.chance(share) {
+            true => vec![PROXY],
+            false => (first..first + count).map(|number| number % size).collect(),
+        };
         Rc::new(Self {
             deadline: rng.pick(&[None, Some(Duration::from_millis(700)), Some(PROMPT)]),
             impatience: rng.pick(&[0, 0, 5, 25]),
@@ -176,6 +199,18 @@ impl Client {
         }
     }
 
+    /// A message reaches a member within this time, unless a fault delays it.
+    pub(super) fn transit(&self) -> Duration {
+        let proxy = self.world.settings.proxy.filter(|_| self.is_proxied());
+        self.route.latency
+            + proxy.map_or(Duration::ZERO, |it| it.latency)
+            + Duration::from_millis(2)
+    }
+
+    pub(super) fn is_proxied(&self) -> bool {
+        self.endpoints == [PROXY]
+    }
+
     /// Calls with the client's usual deadline.
     pub(super) async fn call<M: Message + Default>(
         &self,
@@ -198,44 +233,40 @@ impl Client {
         request: &impl Message,
         limit: Option<Duration>,
     ) -> Reply<M> {
+        self.call_until(rpc, request, limit, pending()).await
+    }
+
+    /// Like [`Self::call_within`], but also gives up when `cancel` completes.
+    pub(super) async fn call_until<M: Message + Default>(
+        &self,
+        rpc: &Rpc,
+        request: &impl Message,
+        limit: Option<Duration>,
+        cancel: impl Future<Output = ()>,
+    ) -> Reply<M> {
         let began = Instant::now();
         let deadline = limit.map(|limit| began + limit);
         let announced = deadline.filter(|_| self.rng.borrow_mut().chance(60));
-        let mut places = Vec::new();
-        let attempts = self.repeat(rpc, request, announced, &mut places);
-        let result = match deadline {
-            Some(deadline) => timeout_at(deadline, attempts).await.ok(),
-            None => Some(attempts.await),
+        let mut trail = Trail::default();
+        let attempts = self.repeat(rpc, request, announced, &mut trail);
+        let result = tokio::select! {
+            biased;
+            result = attempts => Some(result),
+            () = sleep_until(deadline.unwrap_or(began)), if deadline.is_some() => None,
+            () = cancel => None,
         };
-        let result = result.unwrap_or_else(|| Err(Status::deadline_exceeded("the client gave up")));
+        let Trail { places, held_until } = trail;
+        let is_dropped = self.has_left_in_time(began, held_until);
+        let reason = if is_dropped { DEPARTED } else { "the client gave up" };
+        let result = result.unwrap_or_else(|| Err(Status::deadline_exceeded(reason)));
         let machines: Vec<usize> = places.iter().map(|place| place.machine).collect();
         let end = result.as_ref().err().map_or("ok", Status::message);
         self.log(format_args!("{} at {machines:?} after {:?}: {end}", rpc.name, began.elapsed()));
         self.world.count("failed calls", usize::from(result.is_err()));
-        if rpc.is_prompt && self.world.is_healthy_since(began) {
+        if rpc.is_prompt && self.must_be_served(rpc, began, &places, result.as_ref().err()) {
             self.check_prompt(rpc, began, limit, result.as_ref().err());
         }
         Reply { result, places }
-    }
-
-    fn check_prompt(
-        &self,
-        rpc: &Rpc,
-        began: Instant,
-        limit: Option<Duration>,
-        error: Option<&Status>,
-    ) {
-        let name = rpc.name;
-        assert!(began.elapsed() < PROMPT, "a healthy cluster does not answer: {name}");
-        let Some(error) = error else { return };
-        let is_excused = match error.code() {
-            Code::Unavailable => false,
-            Code::DeadlineExceeded => limit.is_some_and(|limit| began.elapsed() >= limit / 2),
-            // The gateway cancels a half-closed write instead of waiting for its token's entry to be applied.
-            Code::Cancelled => self.half_closes && self.token.borrow().is_some(),
-            _ => true,
-        };
-        assert!(is_excused, "a healthy cluster fails a call: {name}: {error}");
     }
 
     async fn repeat<M: Message + Default>(
@@ -243,12 +274,12 @@ impl Client {
         rpc: &Rpc,
         request: &impl Message,
         deadline: Option<Instant>,
-        places: &mut Vec<Place>,
+        trail: &mut Trail,
     ) -> Result<M, Status> {
         let mut was_refused = false;
         loop {
-            let status = match self.attempt(rpc, request, deadline, places).await {
-                Err(status) if places.len() < ATTEMPTS_MAX => status,
+            let status = match self.attempt(rpc, request, deadline, trail).await {
+                Err(status) if trail.places.len() < ATTEMPTS_MAX => status,
                 result => return result,
             };
             if status.message() == REFUSED && !std::mem::replace(&mut was_refused, true) {
@@ -258,7 +289,7 @@ impl Client {
             let is_safe = rpc.is_repeatable || is(&status, Error::Redirect);
             if needs_login(&status) {
                 // If the login fails, the call has still had no effect.
-                Box::pin(self.log_in()).await?;
+                Box::pin(self.log_in(trail)).await?;
             } else if !(self.style == Style::Go && status.code() == Code::Unavailable && is_safe) {
                 return Err(status);
             }
@@ -271,34 +302,52 @@ impl Client {
         rpc: &Rpc,
         request: &impl Message,
         deadline: Option<Instant>,
-        places: &mut Vec<Place>,
+        trail: &mut Trail,
     ) -> Result<M, Status> {
+        let began = Instant::now();
         let token = self.token.borrow().clone().filter(|_| rpc.name != rpc::AUTHENTICATE.name);
         let text = token.as_ref().map(|token| token.text.as_str());
+        // A member that has not applied AuthEnable yet accepts any token.
+        let checking = self
+            .world
+            .machines
+            .iter()
+            .map(|it| it.api().is_some_and(|api| api.member.auth.is_enabled()));
+        let checking: Vec<bool> = checking.collect();
+        let checks_tokens = |place: Place| checking.get(place.machine) == Some(&true);
         let is_invalid = self.is_invalid(rpc, token.as_deref());
         self.world.count("calls", 1);
         let result = if self.style == Style::Json {
             self.world.count("JSON calls", 1);
             let (place, socket) = self.connect_for_json().await;
-            places.push(place);
+            trail.places.push(place);
+            trail.held_until = self.holds_write_until(place, text);
             json::call(socket, rpc, request, text, self.half_closes && rpc.is_prompt).await
         } else {
             let mut stream = self.balancer.open(rpc.name, &self.headers(text, deadline)).await;
-            places.push(stream.place);
+            trail.places.push(stream.place);
             stream.send(request, true);
             stream.only().await
         };
-        let place = *places.last().expect("it was just added");
+        trail.held_until = None;
+        let place = *trail.places.last().expect("it was just added");
+        self.world.count("proxied calls", usize::from(place.machine == PROXY));
+        if let Err(status) = &result {
+            self.check_failure(rpc, place, began, status);
+        }
         let name = rpc.name;
         match (&result, token) {
-            (Ok(_), _) if is_invalid => panic!("a call succeeds without a valid token: {name}"),
-            (Ok(_), Some(token)) => _ = token.accepted_by.borrow_mut().insert(place),
+            (Ok(_), _) if is_invalid && self.must_know_rights(rpc, began) => {
+                panic!("a call succeeds without a valid token: {name}")
+            }
+            (Ok(_), Some(token)) if checks_tokens(place) => {
+                _ = token.accepted_by.borrow_mut().insert(place)
+            }
             (Err(status), Some(token)) if is(status, Error::InvalidAuthToken) => {
                 let was_known = self.user != GUEST && token.accepted_by.borrow().contains(&place);
                 assert!(!was_known, "a member has forgotten a token: m{}", place.machine);
             }
-            (Err(status), _) => check_error(status),
-            (Ok(_), None) => {}
+            _ => {}
         }
         result
     }
@@ -318,7 +367,7 @@ impl Client {
             let turn = self.balancer.next.replace(self.balancer.next.get() + 1);
             let machine = &self.world.machines[self.endpoints[turn % self.endpoints.len()]];
             if let Some(socket) = machine.port.connect(self.route) {
-                return (Place { machine: machine.number, process: machine.exits.get() }, socket);
+                return (Place::of(&self.world, machine.number), socket);
             }
             sleep(4 * BACKOFF).await;
         }
@@ -330,6 +379,7 @@ impl Client {
             ("content-type", Some("application/grpc")),
             ("te", Some("trailers")),
             ("client-api-version", (self.style == Style::Go).then_some("3.7")),
+            ("user-agent", (self.style == Style::Plain).then_some("grpc-python/1.60.0")),
             ("hasleader", self.requires_leader.then_some("true")),
             ("grpc-timeout", timeout.as_deref()),
             ("token", token),
@@ -343,9 +393,9 @@ impl Client {
         headers
     }
 
-    async fn log_in(&self) -> Result<(), Status> {
+    async fn log_in(&self, trail: &mut Trail) -> Result<(), Status> {
         let request = pb::AuthenticateRequest { name: self.user.into(), password: PASSWORD.into() };
-        match self.repeat(&rpc::AUTHENTICATE, &request, None, &mut Vec::new()).await {
+        match self.repeat(&rpc::AUTHENTICATE, &request, None, trail).await {
             Ok(pb::AuthenticateResponse { token: text, .. }) => {
                 let password_changes = self.world.history().password_changes;
                 let token = Token { text, password_changes, accepted_by: RefCell::default() };
@@ -359,9 +409,16 @@ impl Client {
 
     /// Opens a stream. Like Go's client, it logs in first.
     pub(super) async fn open(&self, rpc: &Rpc) -> Stream {
-        while self.world.settings.auth != Auth::Off && self.log_in().await.is_err() {
+        while self.world.settings.auth != Auth::Off
+            && self.log_in(&mut Trail::default()).await.is_err()
+        {
             sleep(4 * BACKOFF).await;
         }
+        self.reopen(rpc).await
+    }
+
+    /// Opens a stream without a new login, as gRPC does after a refusal.
+    pub(super) async fn reopen(&self, rpc: &Rpc) -> Stream {
         let token = self.token.borrow().clone();
         let headers = self.headers(token.as_ref().map(|token| token.text.as_str()), None);
         let stream = self.balancer.open(rpc.name, &headers).await;
@@ -384,13 +441,7 @@ fn needs_login(status: &Status) -> bool {
 /// Whether an error promises that the call has had no effect.
 pub(super) fn is_refusal(status: &Status) -> bool {
     let errors = [Error::Redirect, Error::PermissionDenied, Error::LeaseNotFound];
-    status.message() == REFUSED
+    [REFUSED, DEPARTED].contains(&status.message())
         || needs_login(status)
         || errors.into_iter().any(|error| is(status, error))
-}
-
-/// Panics on a status code that no simulated fault can justify.
-pub(super) fn check_error(status: &Status) {
-    let is_wrong = matches!(status.code(), Code::Internal | Code::DataLoss | Code::Unimplemented);
-    assert!(!is_wrong, "a call fails with an internal error: {status}");
 }

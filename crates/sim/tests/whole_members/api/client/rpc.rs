@@ -9,18 +9,24 @@ pub(crate) struct Rpc {
     pub(super) is_repeatable: bool,
     /// Whether a healthy cluster must respond to this method promptly.
     pub(super) is_prompt: bool,
+    /// Whether a member can serve it without a quorum.
+    pub(super) is_local: bool,
 }
 
 const fn read(name: &'static str, route: &'static str) -> Rpc {
-    Rpc { name, route, is_repeatable: true, is_prompt: true }
+    Rpc { name, route, is_repeatable: true, is_prompt: true, is_local: false }
+}
+
+const fn local(name: &'static str, route: &'static str) -> Rpc {
+    Rpc { is_local: true, ..read(name, route) }
 }
 
 const fn write(name: &'static str, route: &'static str) -> Rpc {
-    Rpc { name, route, is_repeatable: false, is_prompt: true }
+    Rpc { name, route, is_repeatable: false, is_prompt: true, is_local: false }
 }
 
 const fn long(name: &'static str, route: &'static str) -> Rpc {
-    Rpc { name, route, is_repeatable: false, is_prompt: false }
+    Rpc { name, route, is_repeatable: false, is_prompt: false, is_local: false }
 }
 
 pub(crate) const RANGE: Rpc = read("etcdserverpb.KV/Range", "kv/range");
@@ -35,6 +41,7 @@ pub(crate) const GRANT: Rpc = read("etcdserverpb.Lease/LeaseGrant", "lease/grant
 pub(crate) const REVOKE: Rpc = read("etcdserverpb.Lease/LeaseRevoke", "lease/revoke");
 pub(crate) const KEEP_ALIVE: Rpc = read("etcdserverpb.Lease/LeaseKeepAlive", "lease/keepalive");
 pub(crate) const TIME_TO_LIVE: Rpc = read("etcdserverpb.Lease/LeaseTimeToLive", "lease/timetolive");
+pub(crate) const LEASES: Rpc = local("etcdserverpb.Lease/LeaseLeases", "lease/leases");
 
 pub(crate) const LOCK: Rpc = long("v3lockpb.Lock/Lock", "lock/lock");
 pub(crate) const UNLOCK: Rpc = write("v3lockpb.Lock/Unlock", "lock/unlock");
@@ -47,6 +54,7 @@ pub(crate) const AUTHENTICATE: Rpc = read("etcdserverpb.Auth/Authenticate", "aut
 pub(crate) const ENABLE_AUTH: Rpc = write("etcdserverpb.Auth/AuthEnable", "auth/enable");
 pub(crate) const ADD_USER: Rpc = write("etcdserverpb.Auth/UserAdd", "auth/user/add");
 pub(crate) const ADD_ROLE: Rpc = write("etcdserverpb.Auth/RoleAdd", "auth/role/add");
+pub(crate) const GET_ROLE: Rpc = read("etcdserverpb.Auth/RoleGet", "auth/role/get");
 pub(crate) const GRANT_ROLE: Rpc = write("etcdserverpb.Auth/UserGrantRole", "auth/user/grant");
 pub(crate) const REVOKE_ROLE: Rpc = write("etcdserverpb.Auth/UserRevokeRole", "auth/user/revoke");
 pub(crate) const CHANGE_PASSWORD: Rpc =
@@ -59,6 +67,17 @@ pub(crate) const REVOKE_PERMISSION: Rpc =
 pub(crate) const ADD_MEMBER: Rpc = long("etcdserverpb.Cluster/MemberAdd", "cluster/member/add");
 pub(crate) const REMOVE_MEMBER: Rpc =
     long("etcdserverpb.Cluster/MemberRemove", "cluster/member/remove");
+pub(crate) const UPDATE_MEMBER: Rpc =
+    long("etcdserverpb.Cluster/MemberUpdate", "cluster/member/update");
+pub(crate) const PROMOTE_MEMBER: Rpc =
+    long("etcdserverpb.Cluster/MemberPromote", "cluster/member/promote");
+pub(crate) const LIST_MEMBERS: Rpc = read("etcdserverpb.Cluster/MemberList", "cluster/member/list");
+
+pub(crate) const STATUS: Rpc = local("etcdserverpb.Maintenance/Status", "maintenance/status");
+pub(crate) const HASH_KV: Rpc = local("etcdserverpb.Maintenance/HashKV", "maintenance/hashkv");
+pub(crate) const ALARM: Rpc = read("etcdserverpb.Maintenance/Alarm", "maintenance/alarm");
+pub(crate) const DOWNGRADE: Rpc =
+    long("etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade");
 pub(crate) const DEFRAGMENT: Rpc =
     long("etcdserverpb.Maintenance/Defragment", "maintenance/defragment");
 pub(crate) const MOVE_LEADER: Rpc =

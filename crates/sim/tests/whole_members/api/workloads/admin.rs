@@ -8,11 +8,10 @@ use etched_proto::authpb::{Permission, permission};
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
 use tokio::time::sleep;
-use tonic::Code;
 
 use super::super::client::rpc::{self, Rpc};
 use super::super::client::{APP, Client, PASSWORD, ROOT};
-use super::super::history::{GUEST, SECRETS, Span};
+use super::super::history::{GUEST, KEYS, SECRETS, Span};
 use super::super::plan::{Auth, below};
 use super::super::world::World;
 
@@ -97,21 +96,32 @@ pub(super) async fn defragment(world: &Rc<World>, rng: &mut Rng) {
     command(&Client::any(world, ROOT, rng), &rpc::DEFRAGMENT, pb::DefragmentRequest {}).await;
 }
 
-/// Adds a learner that never starts, possibly with a typo in its URL, and may remove it again.
-pub(super) async fn add_learner(world: &Rc<World>, rng: &mut Rng) {
+/// Grants permissions for overlapping ranges to a new role. A grant must replace what the role had for its range.
+pub(super) async fn change_role(world: &Rc<World>, rng: &mut Rng) {
+    use permission::Type::{Read, Readwrite, Write};
     let client = &Client::any(world, ROOT, rng);
-    let url =
-        rng.pick(&["http://127.0.0.1:99", "http://127.0.0.1:238000", "127.0.0.1:99", "http://:"]);
-    let request = pb::MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner: true };
-    match client.call::<pb::MemberAddResponse>(&rpc::ADD_MEMBER, &request).await {
-        Ok(response) if rng.chance(70) => {
-            sleep(below(rng, Duration::from_secs(10))).await;
-            let id = response.member.expect("the new member").id;
-            command(client, &rpc::REMOVE_MEMBER, pb::MemberRemoveRequest { id }).await;
-        }
-        Err(status) if status.code() == Code::InvalidArgument => {
-            assert_ne!(url, "http://127.0.0.1:99", "a valid URL is refused: {status}");
-        }
-        _ => {}
+    let role = format!("role{}", world.count("roles", 1));
+    command(client, &rpc::ADD_ROLE, pb::AuthRoleAddRequest { name: role.clone() }).await;
+    for _ in 0..5 {
+        let Span { key, end } = if rng.chance(50) { Span::prefix(KEYS) } else { Span::key(KEYS) };
+        let new = Permission {
+            perm_type: rng.pick(&[Read, Write, Readwrite]) as i32,
+            key,
+            range_end: end,
+        };
+        let grant =
+            pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm: Some(new.clone()) };
+        let request = pb::AuthRoleGetRequest { role: role.clone() };
+        // A grant without a response could take effect at any later time.
+        let Ok(()) = client.call(&rpc::GRANT_PERMISSION, &grant).await else { return };
+        let result = client.call::<pb::AuthRoleGetResponse>(&rpc::GET_ROLE, &request).await;
+        let Ok(pb::AuthRoleGetResponse { perm: all, .. }) = result else { return };
+        let is_wider = |old: &Permission| {
+            old.range_end == new.range_end && *old != new && new.perm_type() != Readwrite
+        };
+        assert!(
+            all.contains(&new) && !all.iter().any(is_wider),
+            "a grant leaves other rights: {all:?}"
+        );
     }
 }

@@ -11,16 +11,12 @@ use super::super::client::{Client, Style, rpc};
 use super::super::history::{GUEST, SECRETS, Span};
 use super::super::plan::{below, millis};
 use super::super::world::World;
-use super::{keys, leases, watches};
+use super::{keys, leases};
 
 pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
-    if rng.chance(25) {
-        let client = Client::grpc(world, GUEST, rng);
-        return watches::run(&client, SECRETS, rng).await;
-    }
     let client = Client::any(world, GUEST, rng);
     let pause = millis(rng, &[200, 1000]);
-    let habits: Vec<usize> = (0..rng.pick(&[1, 4])).map(|_| rng.below(5)).collect();
+    let habits: Vec<usize> = (0..rng.pick(&[1, 4])).map(|_| rng.below(6)).collect();
     for _ in 0..40 {
         if world.is_over() {
             break;
@@ -45,6 +41,10 @@ async fn use_rights(client: &Client, kind: usize, rng: &mut Rng) -> bool {
         2 => {
             // Only the token matters for this call, and the client checks that.
             let _ = client.call::<()>(&rpc::GRANT, &pb::LeaseGrantRequest { ttl: 2, id: 0 }).await;
+            false
+        }
+        4 => {
+            let _ = client.call::<()>(&rpc::LEASES, &pb::LeaseLeasesRequest {}).await;
             false
         }
         3 if client.style != Style::Json => keys::range_stream(client, &secrets, rng).await.is_ok(),

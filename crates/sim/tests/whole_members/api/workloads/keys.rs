@@ -11,11 +11,11 @@ use pb::compare::{CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::super::client::{APP, Client, Style, check_error, is, is_refusal, rpc};
-use super::super::history::{History, KEYS, SECRETS, Span};
+use super::super::client::{APP, Client, Style, is, is_refusal, rpc};
+use super::super::history::{BULK, History, KEYS, SECRETS, Span};
 use super::super::plan::{below, millis};
 use super::super::world::World;
 
@@ -24,6 +24,7 @@ enum Operation {
     Put,
     Delete,
     Txn,
+    Compare,
     Range,
     RangeStream,
 }
@@ -31,9 +32,9 @@ enum Operation {
 pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     use Operation::*;
     let client = Client::any(world, APP, rng);
-    let all = [Put, Put, Put, Delete, Txn, Txn, Range, Range, RangeStream];
+    let all = [Put, Put, Put, Delete, Txn, Txn, Compare, Range, Range, RangeStream];
     let habits: Vec<Operation> = (0..rng.pick(&[2, 8])).map(|_| rng.pick(&all)).collect();
-    let pause = millis(rng, &[1, 100, 500, 1000]);
+    let pause = millis(rng, &[1, 100, 600, 1200, 1200]);
     for _ in 0..rng.pick(&[15, 30, 50]) {
         if world.is_over() {
             break;
@@ -43,6 +44,7 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
             Put => _ = put(&client, prefix, 0, rng).await,
             Delete => delete(&client, prefix, rng).await,
             Txn => compare_and_swap(&client, prefix, rng).await,
+            Compare => compare(&client, prefix, rng).await,
             RangeStream if client.style != Style::Json => {
                 let request = any_range(world, prefix, rng);
                 let _ = range_stream(&client, &request, rng).await;
@@ -64,6 +66,27 @@ pub(in super::super) async fn read_everywhere(world: &Rc<World>, rng: &mut Rng) 
     }
 }
 
+/// Fills the queues of watchers, and may compact what they have not read yet.
+pub(super) async fn burst(world: &Rc<World>, rng: &mut Rng) {
+    let client = Client::grpc(world, APP, rng);
+    for _ in 0..rng.pick(&[6, 14]) {
+        let request = pb::PutRequest {
+            key: format!("{BULK}{}", rng.below(8)).into(),
+            value: new_value(world, 200_000),
+            ..Default::default()
+        };
+        let _ = client.call::<()>(&rpc::PUT, &request).await;
+    }
+    let Span { key, end } = Span::prefix(BULK);
+    let request = pb::DeleteRangeRequest { key, range_end: end, prev_kv: false };
+    let result = client.call::<pb::DeleteRangeResponse>(&rpc::DELETE, &request).await;
+    let Ok(response) = result else { return };
+    world.history().observe(response.header, 0);
+    if rng.chance(50) {
+        super::admin::compact(world, rng).await;
+    }
+}
+
 pub(super) fn any_key(prefix: &str, rng: &mut Rng) -> Bytes {
     let keys = rng.pick(&[2, 14]);
     format!("{prefix}{}", rng.below(keys)).into()
@@ -73,12 +96,13 @@ pub(super) fn any_span(prefix: &str, rng: &mut Rng) -> Span {
     if rng.chance(50) { Span::prefix(prefix) } else { Span::key(any_key(prefix, rng)) }
 }
 
-fn new_value(world: &World, rng: &mut Rng) -> Bytes {
-    let mut value = format!("{}:", world.count("values", 1)).into_bytes();
-    if rng.chance(world.settings.large_values) {
-        value.resize(rng.pick(&[3000, 9000, 30_000]), b'x');
-    }
-    value.into()
+fn any_value(world: &World, rng: &mut Rng) -> Bytes {
+    let is_large = rng.chance(world.settings.large_values);
+    new_value(world, if is_large { rng.pick(&[3000, 9000, 30_000]) } else { 0 })
+}
+
+fn new_value(world: &World, padding: usize) -> Bytes {
+    format!("{}:{}", world.count("values", 1), "x".repeat(padding)).into()
 }
 
 /// Returns whether the put has succeeded.
@@ -86,7 +110,7 @@ pub(super) async fn put(client: &Client, prefix: &str, lease: i64, rng: &mut Rng
     let world = &client.world;
     let request = pb::PutRequest {
         key: any_key(prefix, rng),
-        value: new_value(world, rng),
+        value: any_value(world, rng),
         lease,
         prev_kv: rng.chance(30),
         ..Default::default()
@@ -133,24 +157,45 @@ async fn delete(client: &Client, prefix: &str, rng: &mut Rng) {
     client.world.count("writes", 1);
 }
 
+/// A transaction without operations, with which a client asks whether a key is unchanged.
+async fn compare(client: &Client, prefix: &str, rng: &mut Rng) {
+    let key = any_key(prefix, rng);
+    let floor = client.world.history().seen;
+    let guess = modified(&client.world.history(), &key, floor);
+    let request =
+        pb::TxnRequest { compare: vec![is_modified_at(&key, guess)], ..Default::default() };
+    let Ok(response) = client.call::<pb::TxnResponse>(&rpc::TXN, &request).await else { return };
+    let history = &mut *client.world.history();
+    let revision = history.observe(response.header, floor);
+    let holds = modified(history, &key, revision) == guess;
+    assert_eq!(response.succeeded, holds, "a comparison is wrong: {revision}");
+}
+
+fn modified(history: &History, key: &Bytes, revision: i64) -> i64 {
+    history.get(key, revision).map_or(0, |kv| kv.mod_revision)
+}
+
+fn is_modified_at(key: &Bytes, revision: i64) -> pb::Compare {
+    pb::Compare {
+        target: CompareTarget::Mod as i32,
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..Default::default()
+    }
+}
+
 async fn compare_and_swap(client: &Client, prefix: &str, rng: &mut Rng) {
     let world = &client.world;
     let key = any_key(prefix, rng);
     let floor = world.history().seen;
-    let modified = |history: &History, at| history.get(&key, at).map_or(0, |kv| kv.mod_revision);
-    let guess = modified(&world.history(), floor - rng.pick(&[0, 0, 5]));
+    let guess = modified(&world.history(), &key, floor - rng.pick(&[0, 0, 5]));
     let put =
-        pb::PutRequest { key: key.clone(), value: new_value(world, rng), ..Default::default() };
+        pb::PutRequest { key: key.clone(), value: any_value(world, rng), ..Default::default() };
     let Span { key: first, end } = any_span(prefix, rng);
     let read = pb::RangeRequest { key: first, range_end: end, ..Default::default() };
     let op = |request| pb::RequestOp { request: Some(request) };
     let request = pb::TxnRequest {
-        compare: vec![pb::Compare {
-            target: CompareTarget::Mod as i32,
-            key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(guess)),
-            ..Default::default()
-        }],
+        compare: vec![is_modified_at(&key, guess)],
         success: vec![op(Op::RequestPut(put.clone())), op(Op::RequestRange(read.clone()))],
         failure: vec![op(Op::RequestRange(read.clone()))],
     };
@@ -163,7 +208,7 @@ async fn compare_and_swap(client: &Client, prefix: &str, rng: &mut Rng) {
     };
     let changes = i64::from(response.succeeded);
     let revision = history.observe(response.header, floor + changes);
-    let holds = modified(history, revision - changes) == guess;
+    let holds = modified(history, &key, revision - changes) == guess;
     assert_eq!(response.succeeded, holds, "a transaction takes the wrong branch: {revision}");
     if holds {
         check_written(history, &put, revision)
@@ -199,7 +244,15 @@ pub(super) async fn range(client: &Client, request: &pb::RangeRequest) -> Result
         request.sort_order = SortOrder::Descend as i32;
         request.sort_target = SortTarget::Mod as i32;
     }
-    let result = client.call(&rpc::RANGE, &request).await;
+    let proxy = &client.world.proxy;
+    let is_ordered =
+        client.is_proxied() && client.world.settings.proxy.is_some_and(|it| it.ordering);
+    let ordered = proxy.seen.get();
+    let result = client.call::<pb::RangeResponse>(&rpc::RANGE, &request).await;
+    if let (true, Ok(response)) = (is_ordered, &result) {
+        let revision = client.world.history().observe(response.header, ordered);
+        proxy.seen.update(|seen| seen.max(revision));
+    }
     check_range(&client.world, &request, floor, result)
 }
 
@@ -210,6 +263,7 @@ pub(super) async fn range_stream(
 ) -> Result<(), Status> {
     let mut stream = client.open(&rpc::RANGE_STREAM).await;
     let floor = client.world.history().seen;
+    let began = Instant::now();
     stream.send(request, true);
     let pause = millis(rng, &[0, 0, 0, 50, 2500]);
     let mut kvs = Vec::new();
@@ -225,6 +279,9 @@ pub(super) async fn range_stream(
             Err(status) => break Err(status),
         }
     };
+    if let Err(status) = &result {
+        client.check_failure(&rpc::RANGE_STREAM, stream.place, began, status);
+    }
     check_range(&client.world, request, floor, result)
 }
 
@@ -237,7 +294,6 @@ fn check_range(
     let history = &mut *world.history();
     let floor = if request.serializable { 0 } else { floor };
     let response = result.inspect_err(|status| {
-        check_error(status);
         let oldest = if request.revision > 0 { request.revision } else { floor };
         let is_false = is(status, Error::Compacted) && history.compacted <= oldest
             || is(status, Error::FutureRevision) && request.revision <= floor;

@@ -4,13 +4,16 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use etched_apply::error::Error;
 use etched_fuzz::Rng;
+use etched_member::state::gate::Gate;
 use etched_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::super::client::{APP, Client, Style, check_error, rpc};
+use super::super::client::{APP, Client, Stream, Style, is, rpc};
 use super::super::history::{KEYS, SECRETS};
-use super::super::plan::{below, millis};
+use super::super::liveness::STEERING;
+use super::super::plan::{Auth, Fault, below, millis};
 use super::super::world::{Task, World};
 use super::keys;
 
@@ -27,7 +30,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) async fn open(client: &Rc<Client>, ttl: i64) -> Option<Self> {
+    pub(super) async fn open(client: &Rc<Client>, ttl: i64, rng: &mut Rng) -> Option<Self> {
         let sent = Instant::now();
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
         let pb::LeaseGrantResponse { id, ttl, .. } =
@@ -35,7 +38,15 @@ impl Session {
         let ttl = Duration::from_secs(ttl as u64);
         client.world.history().promise(id, sent + ttl);
         client.log(format_args!("has the lease {id:x} for {ttl:?}"));
-        let keeper = Keeper { client: Rc::clone(client), id, ttl, granted_at: sent };
+        let keeper = Keeper {
+            client: Rc::clone(client),
+            id,
+            ttl,
+            granted_at: sent,
+            interval: if rng.chance(15) { RETRY / 3 } else { ttl / 3 },
+            gives_up: rng.chance(25),
+            renews_once: client.style != Style::Go || rng.chance(10),
+        };
         Some(Self { client: Rc::clone(client), id, _keeper: Task::spawn(keeper.run()) })
     }
 
@@ -61,17 +72,22 @@ struct Keeper {
     id: i64,
     ttl: Duration,
     granted_at: Instant,
+    interval: Duration,
+    /// Whether the client stops renewing after a late response, so that the lease must last for exactly what was promised.
+    gives_up: bool,
+    /// Whether each renewal is a call of its own.
+    renews_once: bool,
 }
 
 impl Keeper {
     async fn run(self) {
         let renewing = async {
             loop {
-                match self.client.style {
-                    Style::Go => self.renew_on_stream().await,
-                    Style::Plain | Style::Json => self.renew_once().await,
+                match self.renews_once {
+                    true => self.renew_once().await,
+                    false if self.renew_on_stream().await => sleep(RETRY).await,
+                    false => return,
                 }
-                sleep(RETRY).await;
             }
         };
         tokio::select! {
@@ -90,9 +106,17 @@ impl Keeper {
         }
         // Give a pending renewal time to be confirmed, or to learn that the lease is gone.
         sleep(RETRY).await;
-        let is_protected = world.settings.victim.is_some()
-            && client.style == Style::Go
-            && client.endpoints.len() == world.machines.len()
+        let endpoints = world
+            .settings
+            .proxy
+            .filter(|_| client.is_proxied())
+            .map_or(client.endpoints.len(), |proxy| proxy.endpoints);
+        let has_choice = endpoints == world.machines.len()
+            || endpoints > 1
+                && (world.settings.auth == Auth::Off || world.has(Gate::RedirectClients));
+        let is_protected = world.liveness.has_one_victim_since(self.granted_at)
+            && !self.renews_once
+            && has_choice
             && *ttl >= SAFE_TTL
             && renews_since - self.granted_at < Duration::from_secs(1);
         let was_healthy = world.is_healthy_since(Instant::now() - *ttl - 2 * RETRY);
@@ -100,24 +124,36 @@ impl Keeper {
         assert!(!was_healthy, "a lease is lost in a healthy cluster: {id:x}");
     }
 
-    async fn renew_on_stream(&self) {
+    /// Returns false if the client gives its lease up.
+    async fn renew_on_stream(&self) -> bool {
         let mut stream = self.client.open(&rpc::KEEP_ALIVE).await;
+        let opened = Instant::now();
         let mut sent = VecDeque::new();
         let mut due = Instant::now();
         loop {
             tokio::select! {
                 response = stream.next() => match response {
                     Ok(Some(response)) => {
-                        self.confirm(sent.pop_front().expect("a response has a request"), &response);
-                        due = Instant::now() + self.ttl / 3;
+                        let sent_at: Instant = sent.pop_front().expect("a response has a request");
+                        self.confirm(sent_at, &response);
+                        if self.gives_up && sent_at.elapsed() > RETRY && sent.is_empty() {
+                            return false;
+                        }
+                        due = Instant::now() + self.interval;
                     }
                     Ok(None) => panic!("a stream of renewals ends without an error"),
                     Err(status) => {
                         self.client.log(format_args!("loses its renewals: {}", status.message()));
-                        return check_error(&status);
+                        self.client.check_failure(&rpc::KEEP_ALIVE, stream.place, opened, &status);
+                        let machine = self.client.world.machines.get(stream.place.machine);
+                        if let Some(machine) = machine.filter(|_| is(&status, Error::Stopped)) {
+                            machine.renewals_ended_at.update(|at| at.or(Some(Instant::now())));
+                        }
+                        return true;
                     }
                 },
                 () = sleep_until(due) => {
+                    self.check_not_kept(&stream, sent.front().copied());
                     stream.send(&pb::LeaseKeepAliveRequest { id: self.id }, false);
                     sent.push_back(Instant::now());
                     due = Instant::now() + RETRY;
@@ -126,13 +162,35 @@ impl Keeper {
         }
     }
 
+    /// A member without a quorum must end a stream whose renewal has waited for half an election timeout.
+    fn check_not_kept(&self, stream: &Stream, oldest: Option<Instant>) {
+        let since = Instant::now() - 2 * RETRY - self.client.transit();
+        let fault = self.client.world.liveness.lasting(since, STEERING);
+        let is_isolated = fault.is_some_and(|it| {
+            it.fault == Fault::Isolate && it.machine == Some(stream.place.machine)
+        });
+        assert!(
+            !(is_isolated && oldest.is_some_and(|sent| sent < since)),
+            "an isolated member keeps a renewal"
+        );
+    }
+
     async fn renew_once(&self) {
         let sent = Instant::now();
         let request = pb::LeaseKeepAliveRequest { id: self.id };
         let reply = self.client.call_within(&rpc::KEEP_ALIVE, &request, Some(self.ttl / 2)).await;
-        if let Ok(response) = reply.result {
-            self.confirm(sent, &response);
-            sleep((self.ttl / 3).saturating_sub(RETRY)).await;
+        match reply.result {
+            Ok(response) => {
+                self.confirm(sent, &response);
+                sleep(self.interval).await;
+            }
+            Err(status) => {
+                let fault = self.client.world.liveness.sole(sent);
+                let is_graceful =
+                    fault.is_some_and(|it| it.fault == Fault::Stop) && !self.client.is_proxied();
+                assert!(!(is_graceful && is(&status, Error::Stopped)), "a stop fails a renewal");
+                sleep(RETRY).await;
+            }
         }
     }
 
@@ -153,7 +211,9 @@ impl Keeper {
 /// Keeps a lease with some keys for a while.
 pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     let client = Client::any(world, APP, rng);
-    let Some(session) = Session::open(&client, rng.pick(&[2, 3, 5, 10, 10])).await else { return };
+    let Some(session) = Session::open(&client, rng.pick(&[2, 3, 5, 10, 10]), rng).await else {
+        return;
+    };
     let prefix = rng.pick(&[KEYS, SECRETS]);
     let until = Instant::now() + millis(rng, &[2000, 10_000, 30_000]);
     while Instant::now() < until && !world.is_over() {

@@ -4,11 +4,13 @@
 //! ends. Together, these rules exclude two simultaneous holders. The key of an abandoned call must be deleted, except
 //! in the cases listed in decision 0160.
 
+use std::future::pending;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use etched_apply::error::Error;
 use etched_fuzz::Rng;
 use etched_proto::mvccpb::KeyValue;
 use etched_proto::v3electionpb::{
@@ -16,16 +18,19 @@ use etched_proto::v3electionpb::{
 };
 use etched_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
 
-use super::super::client::{APP, Client, Place, Reply, rpc};
+use super::super::client::{APP, Client, Place, Reply, is, rpc};
 use super::super::history::{History, Span};
-use super::super::plan::{below, millis};
+use super::super::plan::{Auth, Fault, below, millis};
 use super::super::world::World;
 use super::leases::Session;
 
 pub(super) const ELECTION: &str = "election";
 /// In a healthy cluster, a member reacts to a message within this time.
 const REACTION: Duration = Duration::from_millis(400);
+/// A stopping member lets a Lock wait for at least this long.
+const STOP_GRACE: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Contest {
@@ -53,7 +58,9 @@ struct Loss {
 
 pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
     let client = Client::any(world, APP, rng);
-    let Some(session) = Session::open(&client, rng.pick(&[3, 10, 15, 15])).await else { return };
+    let Some(session) = Session::open(&client, rng.pick(&[3, 10, 15, 15]), rng).await else {
+        return;
+    };
     let name = match contest {
         Contest::Lock => rng.pick(&["lock", "lock", "lock", "other"]),
         Contest::Election => ELECTION,
@@ -69,10 +76,11 @@ pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
         if world.is_over() || session.is_revoked() {
             break;
         }
-        match candidate.acquire(patience.map(|limit| below(rng, limit))).await {
+        match candidate.acquire(patience.map(|limit| below(rng, limit)), rng.chance(30)).await {
             Ok(won) => {
                 let hold = if rng.chance(15) { Duration::from_secs(12) } else { hold };
                 candidate.hold(&won, below(rng, hold), rng).await;
+                world.releasing.notify_waiters();
                 candidate.release(Some(&won)).await;
             }
             Err(_) if rng.chance(50) => candidate.has_lost_call = true,
@@ -89,27 +97,35 @@ pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
 
 impl Candidate {
     /// Returns the key with which the call has won.
-    async fn acquire(&self, limit: Option<Duration>) -> Result<KeyValue, Loss> {
+    async fn acquire(&self, limit: Option<Duration>, is_unlucky: bool) -> Result<KeyValue, Loss> {
         let world = &self.client.world;
         let began = Instant::now();
         let floor = world.history().seen;
         let name = Bytes::from(self.name);
         let lease = self.lease;
+        // The worst moment to give up is just before the call's turn.
+        let cancel = async {
+            sleep(REACTION).await;
+            if is_unlucky { world.releasing.notified().await } else { pending().await }
+        };
         let (header, places) = match self.contest {
             Contest::Lock => {
                 let request = LockRequest { name, lease };
                 let Reply { result, places } =
-                    self.client.call_within(&rpc::LOCK, &request, limit).await;
+                    self.client.call_until(&rpc::LOCK, &request, limit, cancel).await;
                 (result.map(|response: LockResponse| response.header), places)
             }
             Contest::Election => {
                 let request = CampaignRequest { name, lease, value: "candidate".into() };
                 let Reply { result, places } =
-                    self.client.call_within(&rpc::CAMPAIGN, &request, limit).await;
+                    self.client.call_until(&rpc::CAMPAIGN, &request, limit, cancel).await;
                 (result.map(|response: CampaignResponse| response.header), places)
             }
         };
-        let Ok(header) = header else { return Err(Loss { began, places }) };
+        let header = header.map_err(|status| {
+            self.check_error(began, &status);
+            Loss { began, places }
+        })?;
         let history = &mut *world.history();
         let revision = history.observe(header, floor);
         let won = history.get(&self.key, revision).expect("a winner has had its key");
@@ -119,6 +135,24 @@ impl Candidate {
         self.client.log(format_args!("wins with {:?} from {}", won.key, won.create_revision));
         world.count("wins", 1);
         Ok(won)
+    }
+
+    fn check_error(&self, began: Instant, status: &Status) {
+        let world = &self.client.world;
+        let is_interrupted = status.code() == Code::Unavailable || is(status, Error::Stopped);
+        // Enabling authentication ends the calls of anonymous clients.
+        if world.settings.auth == Auth::Later && world.history().rights.is_auth_enabled {
+            return;
+        }
+        assert!(
+            !(is_interrupted && world.is_healthy_since(began)),
+            "a waiting call fails: {status}"
+        );
+        let stop = world.liveness.sole(began).filter(|it| it.fault == Fault::Stop);
+        let is_in_grace =
+            stop.is_some_and(|it| began + REACTION < it.began && it.began.elapsed() < STOP_GRACE);
+        let is_spared = is_in_grace && self.contest == Contest::Lock;
+        assert!(!(is_interrupted && is_spared), "a stop fails a waiting Lock: {status}");
     }
 
     /// Returns the revision at which `own` became the oldest key under the name.
@@ -191,7 +225,8 @@ impl Candidate {
         loop {
             sleep(REACTION).await;
             let history = world.history();
-            let has_exited = world.machines[place.machine].exits.get() != place.process;
+            let machine = world.machines.get(place.machine);
+            let has_exited = machine.is_some_and(|machine| machine.exits.get() != place.process);
             if history.deletion(&own).is_some() || has_exited {
                 return;
             }
@@ -200,7 +235,7 @@ impl Candidate {
             // After a fault, a member deletes a key only while an older one exists. After a snapshot, it may keep the key
             // of a Campaign.
             let must_go = match turn_at {
-                Some(turn_at) => is_undisturbed && turn_at > left_at + REACTION,
+                Some(turn_at) => is_undisturbed && turn_at > left_at + self.client.transit(),
                 None => is_undisturbed || self.contest == Contest::Lock,
             };
             if !must_go {
@@ -218,6 +253,10 @@ impl Candidate {
         let history = self.client.world.history();
         let place = *loss.places.last()?;
         let own = history.get(&self.key, history.revision())?;
+        // Without faults, a call that has waited for a while is the only one that uses the key.
+        if loss.began.elapsed() >= REACTION && self.client.world.is_healthy_since(loss.began) {
+            return Some((own, place));
+        }
         let applied_at = history.applied_at(place.machine, own.create_revision)?;
         let is_known = loss.began <= applied_at
             && applied_at < loss.began + Duration::from_secs(5)

@@ -2,10 +2,13 @@
 
 pub(super) mod admin;
 mod guest;
+mod inspect;
 pub(super) mod keys;
 mod leases;
 mod locks;
+pub(super) mod members;
 mod observe;
+mod watcher;
 mod watches;
 
 use std::rc::Rc;
@@ -13,26 +16,27 @@ use std::rc::Rc;
 use etched_fuzz::Rng;
 
 use super::client::{APP, Client};
-use super::history::{KEYS, SECRETS};
+use super::history::GUEST;
 use super::plan::Workload;
 use super::world::World;
 
 pub(super) async fn run(world: &Rc<World>, workload: Workload, rng: &mut Rng) {
     match workload {
         Workload::Keys => keys::run(world, rng).await,
-        Workload::Watch => {
-            let client = Client::grpc(world, APP, rng);
-            watches::run(&client, rng.pick(&[KEYS, KEYS, SECRETS]), rng).await;
-        }
+        Workload::Watch => watches::run(&Client::grpc(world, APP, rng), rng).await,
         Workload::Lease => leases::run(world, rng).await,
         Workload::Lock => locks::run(world, locks::Contest::Lock, rng).await,
         Workload::Campaign => locks::run(world, locks::Contest::Election, rng).await,
         Workload::Observe => observe::run(world, rng).await,
         Workload::Guest => guest::run(world, rng).await,
+        Workload::GuestWatch => watches::run(&Client::grpc(world, GUEST, rng), rng).await,
         Workload::ChangeRights => admin::change_rights(world, rng).await,
         Workload::EnableAuth => admin::enable_auth(world, rng).await,
         Workload::Compact => admin::compact(world, rng).await,
         Workload::Defragment => admin::defragment(world, rng).await,
-        Workload::AddLearner => admin::add_learner(world, rng).await,
+        Workload::Burst => keys::burst(world, rng).await,
+        Workload::Inspect => inspect::run(world, rng).await,
+        Workload::ChangeRole => admin::change_role(world, rng).await,
+        Workload::AddLearner => members::add_learner(world, rng).await,
     }
 }

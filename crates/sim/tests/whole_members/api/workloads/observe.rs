@@ -9,7 +9,7 @@ use etched_proto::mvccpb::KeyValue;
 use etched_proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::super::client::{APP, Client, Stream, check_error, rpc};
+use super::super::client::{APP, Client, Stream, rpc};
 use super::super::history::{History, Span};
 use super::super::world::World;
 use super::locks::ELECTION;
@@ -22,12 +22,14 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     while !world.is_over() {
         let mut stream = client.open(&rpc::OBSERVE).await;
         stream.send(&LeaderRequest { name: ELECTION.into() }, true);
-        follow(world, stream).await;
+        follow(&client, stream).await;
         sleep(PROMPT).await;
     }
 }
 
-async fn follow(world: &World, mut stream: Stream) {
+async fn follow(client: &Client, mut stream: Stream) {
+    let world = &client.world;
+    let opened = Instant::now();
     let mut last = None;
     while !world.is_over() {
         let began = Instant::now();
@@ -45,7 +47,9 @@ async fn follow(world: &World, mut stream: Stream) {
                 last = Some(kv);
             }
             Ok(Ok(None)) => panic!("Observe ends without an error"),
-            Ok(Err(status)) => return check_error(&status),
+            Ok(Err(status)) => {
+                return client.check_failure(&rpc::OBSERVE, stream.place, opened, &status);
+            }
             Err(_) => {
                 let current = leader(history, history.revision());
                 let is_settled = current.is_some() && current == leader(history, before);

@@ -1,215 +1,353 @@
-//! Watches that resume on other members. Each watcher must get exactly the events of the history, in order.
+//! Watch streams whose clients read slowly, request progress, replace watchers, and resume on other members.
+//!
+//! [`Watcher`] checks the events. This module checks that they arrive in time, and that neither a stream nor a watcher ends
+//! without a reason.
 
 use std::time::Duration;
 
+use etched_apply::error::Error;
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
-use etched_proto::mvccpb::Event;
 use pb::watch_request::RequestUnion;
 use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
 
-use super::super::client::{Client, Stream, check_error, rpc};
-use super::super::history::{GUEST, History, Span};
-use super::super::plan::{below, millis};
-use super::keys::any_span;
+use super::super::client::{Client, REFUSED, Stream, Style, is, rpc};
+use super::super::history::{BULK, GUEST, History, KEYS, SECRETS};
+use super::super::plan::{Auth, Fault, below, millis};
+use super::watcher::{Creation, Watcher};
 
-/// In a healthy cluster, an event reaches a waiting client within this time.
+/// In a healthy cluster, an event or a requested progress notification reaches a waiting client within this time.
 const PROMPT: Duration = Duration::from_secs(3);
+/// How often a stubborn client repeats a compacted watch. Each cancellation waits for the next tenth of a second.
+const REPETITIONS: usize = 6;
+/// The proxy requests progress at least this often.
+const REFRESH: Duration = Duration::from_secs(12);
+/// Without a memory limit, a stream queues the events of at least this many revisions, whatever their size.
+const QUEUED_REVISIONS: i64 = 30;
 
-struct Watcher {
-    span: Span,
-    wants_previous: bool,
-    wants_progress: bool,
-    /// The first revision that the watcher has not seen, or 0 before a watch from the current revision is created.
-    next: i64,
-    /// Whether the current stream has confirmed the watcher's creation.
-    is_created: bool,
+/// A client's side of one stream.
+struct Follower<'a> {
+    client: &'a Client,
+    stream: Stream,
+    watchers: &'a mut [Watcher],
+    opened: Instant,
+    last_id: i64,
+    is_half_closed: bool,
+    /// The fragments of a response so far.
+    fragments: Option<pb::WatchResponse>,
+    /// When the client has sent the first progress request that is still unanswered.
+    asked_at: Option<Instant>,
+    is_stubborn: bool,
+    /// When the client has repeated a compacted watch.
+    repetitions: Vec<Instant>,
 }
 
 /// Why a client leaves a stream.
+#[derive(PartialEq, Eq)]
 enum End {
+    Refused,
     Resume,
     Finish,
 }
 
-/// Watches keys under `prefix` until the run is over and all events have arrived.
-pub(super) async fn run(client: &Client, prefix: &str, rng: &mut Rng) {
-    let seen = client.world.history().seen;
+/// Watches keys until the run is over and all events have arrived.
+pub(super) async fn run(client: &Client, rng: &mut Rng) {
+    let world = &client.world;
+    let prefixes: &[&str] = match client.user {
+        GUEST => &[SECRETS],
+        _ if world.settings.has_bursts => &[BULK, BULK, KEYS],
+        _ => &[KEYS, KEYS, SECRETS],
+    };
+    let seen = world.history().seen;
     let wants_progress = rng.chance(60);
     let count = rng.pick(&[1, 1, 3]);
-    let watcher = |_| Watcher {
-        span: any_span(prefix, rng),
-        wants_previous: rng.chance(40),
-        wants_progress,
-        next: rng.pick(&[0, 0, 1, seen / 2, seen + 3]),
-        is_created: false,
-    };
+    let watcher = |_| Watcher::new(rng.pick(prefixes), wants_progress, seen, rng);
     let mut watchers: Vec<Watcher> = (0..count).map(watcher).collect();
+    let mut is_retry = false;
     loop {
-        let mut stream = client.open(&rpc::WATCH).await;
-        for (id, watcher) in (1..).zip(&mut watchers) {
-            watcher.is_created = false;
-            send(&mut stream, RequestUnion::CreateRequest(watcher.request(id)));
+        let stream = match is_retry {
+            true => client.reopen(&rpc::WATCH).await,
+            false => client.open(&rpc::WATCH).await,
+        };
+        let end = Follower::new(client, stream, &mut watchers, rng).follow(rng).await;
+        // The guest may never get its rights back.
+        if end == End::Finish || client.user == GUEST && world.is_over() {
+            return;
         }
-        match follow(client, stream, &mut watchers, rng).await {
-            // The guest may never get its rights back.
-            End::Resume if client.user == GUEST && client.world.is_over() => return,
-            End::Resume => sleep(millis(rng, &[50, 500, 1500])).await,
-            End::Finish => return,
+        is_retry = end == End::Refused && !is_retry;
+        if !is_retry {
+            sleep(millis(rng, &[50, 500, 1500])).await;
         }
     }
 }
 
-fn send(stream: &mut Stream, request: RequestUnion) {
-    stream.send(&pb::WatchRequest { request_union: Some(request) }, false);
-}
-
-async fn follow(
-    client: &Client,
-    mut stream: Stream,
-    watchers: &mut [Watcher],
-    rng: &mut Rng,
-) -> End {
-    let world = &client.world;
-    let slowness = rng.pick(&[0, 0, 10]);
-    let curiosity = rng.pick(&[0, 10, 50]);
-    if curiosity == 0 && rng.chance(30) {
-        stream.half_close();
+impl<'a> Follower<'a> {
+    fn new(client: &'a Client, stream: Stream, watchers: &'a mut [Watcher], rng: &mut Rng) -> Self {
+        let mut follower = Self {
+            client,
+            stream,
+            // Through the proxy, each repetition may reach another member.
+            is_stubborn: watchers.len() == 1 && !client.is_proxied() && rng.chance(30),
+            watchers,
+            opened: Instant::now(),
+            last_id: 0,
+            is_half_closed: false,
+            fragments: None,
+            asked_at: None,
+            repetitions: Vec::new(),
+        };
+        (0..follower.watchers.len()).for_each(|at| follower.create(at));
+        follower
     }
-    let mut waits_since = Instant::now();
-    loop {
-        if rng.chance(curiosity) {
-            send(&mut stream, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-            sleep(below(rng, Duration::from_millis(300))).await;
+
+    fn send(&mut self, request: RequestUnion) {
+        self.stream.send(&pb::WatchRequest { request_union: Some(request) }, false);
+    }
+
+    fn create(&mut self, at: usize) {
+        self.last_id += 1;
+        self.asked_at = None;
+        self.watchers[at].id = self.last_id;
+        self.watchers[at].created = None;
+        self.send(RequestUnion::CreateRequest(self.watchers[at].request()));
+    }
+
+    /// Cancels a watcher, and resumes it on the same stream.
+    fn replace(&mut self, at: usize) {
+        let watch_id = self.watchers[at].id;
+        self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+        self.create(at);
+    }
+
+    async fn follow(mut self, rng: &mut Rng) -> End {
+        let world = &self.client.world;
+        let slowness = rng.pick(&[0, 0, 10]);
+        let curiosity = rng.pick(&[0, 0, 10, 50]);
+        let restlessness = rng.pick(&[0, 1, 3]);
+        self.is_half_closed = curiosity == 0 && rng.chance(20);
+        if self.is_half_closed {
+            self.stream.half_close();
         }
-        if !world.is_over() && rng.chance(slowness) {
-            sleep(below(rng, Duration::from_secs(5))).await;
-            waits_since = Instant::now();
-        }
-        match timeout(Duration::from_millis(500), stream.next()).await {
-            Ok(Ok(Some(response))) => {
-                if !receive(client, watchers, response) {
-                    return End::Resume;
+        let mut waits_since = Instant::now();
+        loop {
+            if rng.chance(curiosity) {
+                self.request_progress();
+                sleep(below(rng, Duration::from_millis(300))).await;
+            }
+            if !world.is_over() && rng.chance(slowness) {
+                sleep(below(rng, Duration::from_secs(5))).await;
+                waits_since = Instant::now();
+            }
+            match timeout(Duration::from_millis(500), self.stream.next()).await {
+                Ok(Ok(Some(response))) => {
+                    if !self.receive(response) {
+                        return End::Resume;
+                    }
+                }
+                Ok(Ok(None)) => panic!("a watch stream ends without an error"),
+                Ok(Err(status)) => return self.on_error(&status),
+                Err(_) => self.check_nothing_overdue(waits_since.max(self.stream.received_at)),
+            }
+            let is_complete =
+                |it: &Watcher| it.created.is_some() && it.missing(&world.history()).is_none();
+            if world.is_over() && self.watchers.iter().all(is_complete) {
+                return End::Finish;
+            }
+            if rng.chance(restlessness) {
+                match rng.below(6) {
+                    0 => {
+                        self.client.vanish();
+                        return End::Finish;
+                    }
+                    1 | 2 if !self.is_half_closed => self.replace(rng.below(self.watchers.len())),
+                    _ => return End::Resume,
                 }
             }
-            Ok(Ok(None)) => panic!("a watch stream ends without an error"),
-            Ok(Err(status)) => {
-                check_error(&status);
-                client.log(format_args!("loses its watch: {}", status.message()));
-                return End::Resume;
+        }
+    }
+
+    /// A request may get no response while a watcher is catching up, or is ahead of its member.
+    fn request_progress(&mut self) {
+        self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        let history = self.client.world.history();
+        let has_settled = |created: Creation| created.at.elapsed() > PROMPT / 3;
+        let is_current = |it: &Watcher| {
+            it.created.is_some_and(has_settled)
+                && it.next <= history.revision()
+                && it.missing(&history).is_none()
+        };
+        if self.watchers.iter().all(is_current) {
+            self.asked_at.get_or_insert_with(Instant::now);
+        }
+    }
+
+    fn on_error(&self, status: &Status) -> End {
+        let Self { client, opened, .. } = *self;
+        let world = &client.world;
+        client.log(format_args!("loses its watch: {}", status.message()));
+        client.check_failure(&rpc::WATCH, self.stream.place, opened, status);
+        // Enabling authentication ends all streams, and the proxy ends a stream if it cannot resume a watcher.
+        let may_lack_rights =
+            world.settings.auth == Auth::Later || client.user == GUEST && client.is_proxied();
+        let is_excused = may_lack_rights && status.code() == Code::Unavailable
+            || !world.is_healthy_since(opened);
+        assert!(is_excused, "a healthy cluster ends a watch stream: {status}");
+        let is_quiet = |it: &Watcher| it.created.is_some() && !it.wants_progress;
+        let is_moved = is(status, Error::Redirect) && self.watchers.iter().any(is_quiet);
+        assert!(
+            !is_moved || client.is_proxied(),
+            "a watch without progress notifications is redirected"
+        );
+        if status.message() == REFUSED { End::Refused } else { End::Resume }
+    }
+
+    /// Called while nothing has arrived since `silent_since`.
+    fn check_nothing_overdue(&self, silent_since: Instant) {
+        let world = &self.client.world;
+        let since = Instant::now() - PROMPT;
+        if since < silent_since {
+            return;
+        }
+        let can_move = self.watchers.iter().all(|watcher| watcher.wants_progress);
+        let is_owed = world.is_healthy_since(since)
+            || world.liveness.spares(self.stream.place.machine, since)
+            || self.client.is_steered_since(since, can_move);
+        let history = world.history();
+        for revision in self.watchers.iter().filter_map(|watcher| watcher.missing(&history)) {
+            assert!(
+                !is_owed || since < history.time_of(revision),
+                "a watch is silent: revision {revision}"
+            );
+        }
+        let is_unanswered =
+            self.asked_at.is_some_and(|at| at < since && world.is_healthy_since(at));
+        assert!(!is_unanswered, "a progress request gets no response");
+    }
+
+    /// Returns false if the client has to open another stream.
+    fn receive(&mut self, response: pb::WatchResponse) -> bool {
+        let Some(response) = self.join_fragments(response) else { return true };
+        let client = self.client;
+        let history = &mut *client.world.history();
+        let revision = history.observe(response.header, 0);
+        let pb::WatchResponse { watch_id, created, canceled, compact_revision, .. } = response;
+        let count = response.events.len();
+        client.log(format_args!(
+            "watcher {watch_id} at {revision}: {count} events, compacted at {compact_revision}"
+        ));
+        if canceled && !response.cancel_reason.is_empty() {
+            self.check_denial(&response);
+            return false;
+        }
+        if watch_id == -1 {
+            for watcher in self.watchers.iter_mut().filter(|watcher| watcher.created.is_some()) {
+                watcher.on_progress(history, revision);
             }
-            Err(_) => check_nothing_overdue(client, watchers, waits_since),
+            self.asked_at = None;
+            client.world.count("progress notifications", 1);
+            return true;
         }
-        let is_complete = |it: &Watcher| it.is_created && it.missing(&world.history()).is_none();
-        if world.is_over() && watchers.iter().all(is_complete) {
-            return End::Finish;
+        assert!(watch_id <= self.last_id, "a response is for an unknown watcher: {watch_id}");
+        let Some(at) = self.watchers.iter().position(|watcher| watcher.id == watch_id) else {
+            return true;
+        };
+        if canceled {
+            return self.on_compacted(history, at, compact_revision);
         }
-        if rng.one_in(300) {
-            client.vanish();
-            return End::Finish;
+        let watcher = &mut self.watchers[at];
+        if created {
+            watcher.on_created(revision);
+            return true;
         }
-        if rng.one_in(60) {
-            return End::Resume;
+        // The proxy answers for each watcher if some are ahead, and does not answer for those.
+        self.asked_at = None;
+        if count == 0 {
+            watcher.on_progress(history, revision);
+            client.world.count("progress notifications", 1);
+        } else {
+            client.world.count("events", count);
+            watcher.on_events(history, response.events);
+            let denied_since = history.rights.denied_since.filter(|_| client.user == GUEST);
+            let leaks = denied_since.is_some_and(|since| watcher.next - 1 > since);
+            assert!(!leaks, "a watch shows a key after its permission was revoked: {revision}");
         }
+        true
     }
-}
 
-fn check_nothing_overdue(client: &Client, watchers: &[Watcher], waits_since: Instant) {
-    let history = client.world.history();
-    for revision in watchers.iter().filter_map(|watcher| watcher.missing(&history)) {
-        let since = history.time_of(revision).max(waits_since).max(Instant::now() - PROMPT);
-        let is_overdue = since.elapsed() >= PROMPT && client.world.is_healthy_since(since);
-        assert!(!is_overdue, "a watch is silent: revision {revision}");
+    /// Returns the whole response after its last fragment. Go's client would drop any other response between two fragments.
+    fn join_fragments(&mut self, mut response: pb::WatchResponse) -> Option<pb::WatchResponse> {
+        if let Some(mut earlier) = self.fragments.take() {
+            assert_eq!(earlier.watch_id, response.watch_id, "a response separates two fragments");
+            earlier.events.append(&mut response.events);
+            response.events = earlier.events;
+        }
+        if !response.fragment {
+            return Some(response);
+        }
+        self.client.world.count("fragments", 1);
+        self.fragments = Some(response);
+        None
     }
-}
 
-/// Returns false if a watcher was canceled.
-fn receive(client: &Client, watchers: &mut [Watcher], response: pb::WatchResponse) -> bool {
-    let history = &mut *client.world.history();
-    let revision = history.observe(response.header, 0);
-    let pb::WatchResponse { watch_id, created, canceled, compact_revision, events, .. } = response;
-    client.log(format_args!("watcher {watch_id} at {revision}: {} events", events.len()));
-    if canceled && compact_revision == 0 {
-        let reason = response.cancel_reason;
+    fn check_denial(&self, response: &pb::WatchResponse) {
+        let reason = &response.cancel_reason;
         let is_for_rights = ["permission denied", "user name is empty", "auth"];
         assert!(
             is_for_rights.iter().any(|it| reason.contains(it)),
             "a watch is canceled: {reason}"
         );
-        return false;
+        let is_noticed =
+            self.client.style == Style::Go || response.created || response.compact_revision > 0;
+        assert!(is_noticed, "Python's client misses the cancellation of a watch");
     }
-    if watch_id == -1 {
-        for watcher in watchers.iter_mut().filter(|watcher| watcher.is_created) {
-            watcher.on_progress(history, revision);
+
+    fn on_compacted(&mut self, history: &History, at: usize, compacted: i64) -> bool {
+        let needed = self.first_needed(history, &self.watchers[at]);
+        let is_true = needed < compacted && compacted <= history.compacted;
+        assert!(
+            is_true,
+            "a watch is canceled for a compaction that spares it: {compacted}, from {needed}"
+        );
+        self.client.world.count("compacted watches", 1);
+        if self.is_stubborn && self.repetitions.len() < REPETITIONS {
+            self.repetitions.push(Instant::now());
+        } else {
+            let spins = self
+                .repetitions
+                .first()
+                .is_some_and(|first| first.elapsed() < Duration::from_millis(200));
+            assert!(!spins, "a client that repeats a compacted watch is not slowed down");
+            self.watchers[at].next = compacted;
         }
-        client.world.count("progress notifications", 1);
-        return true;
-    }
-    let watcher = &mut watchers[watch_id as usize - 1];
-    if canceled {
-        let is_true = watcher.next < compact_revision && compact_revision <= history.compacted;
-        assert!(is_true, "a watch is canceled for a compaction that spares it: {compact_revision}");
-        watcher.next = compact_revision;
-    } else if created {
-        watcher.is_created = true;
-        watcher.next = if watcher.next == 0 { revision + 1 } else { watcher.next };
-    } else if events.is_empty() {
-        watcher.on_progress(history, revision);
-        client.world.count("progress notifications", 1);
-    } else {
-        client.world.count("events", events.len());
-        watcher.on_events(history, events);
-        let denied_since = history.rights.denied_since.filter(|_| client.user == GUEST);
-        let leaks = denied_since.is_some_and(|since| watcher.next - 1 > since);
-        assert!(!leaks, "a watch shows a key after its permission was revoked: {revision}");
-    }
-    !canceled
-}
-
-impl Watcher {
-    fn request(&self, watch_id: i64) -> pb::WatchCreateRequest {
-        pb::WatchCreateRequest {
-            key: self.span.key.clone(),
-            range_end: self.span.end.clone(),
-            start_revision: self.next,
-            progress_notify: self.wants_progress,
-            prev_kv: self.wants_previous,
-            watch_id,
-            ..Default::default()
+        if !self.is_half_closed {
+            self.replace(at);
         }
+        !self.is_half_closed
     }
 
-    /// The revision of the first event that has not arrived.
-    fn missing(&self, history: &History) -> Option<i64> {
-        let from = Some(self.next).filter(|next| *next > 0)?;
-        history.events(&self.span, from, i64::MAX).first().map(revision_of)
-    }
-
-    fn on_progress(&mut self, history: &History, revision: i64) {
-        let overtaken = self.missing(history).filter(|missing| *missing <= revision);
-        assert_eq!(overtaken, None, "progress overtakes an event: revision {revision}");
-        self.next = self.next.max(revision + 1);
-    }
-
-    fn on_events(&mut self, history: &History, mut events: Vec<Event>) {
-        assert!(self.is_created, "events come before the creation of their watcher");
-        for event in &mut events {
-            let revision = revision_of(event);
-            let key = &event.kv.as_ref().expect("an event has a key").key;
-            let expected = history.get(key, revision - 1).filter(|_| self.wants_previous);
-            let previous = event.prev_kv.take();
-            let is_compacted = previous.is_none() && revision <= history.compacted;
-            assert!(previous == expected || is_compacted, "a previous value is wrong: {revision}");
+    /// The first revision whose compaction may cancel a watcher.
+    fn first_needed(&self, history: &History, watcher: &Watcher) -> i64 {
+        let world = &self.client.world;
+        let Some(created) = watcher.created.filter(|created| created.is_synced) else {
+            return watcher.next - i64::from(self.client.is_proxied());
+        };
+        if !self.client.is_proxied() {
+            let is_unlimited = world.settings.budgets.limit.is_none();
+            let is_queued = is_unlimited && world.is_healthy_since(created.at);
+            return watcher.next + if is_queued { QUEUED_REVISIONS } else { 0 };
         }
-        let last = events.last().map_or(0, revision_of);
-        let expected = history.events(&self.span, self.next, last);
-        let [got, wanted] =
-            [&events, &expected].map(|it| Vec::from_iter(it.iter().map(revision_of)));
-        assert!(events == expected, "a watch gets other events: {got:?} for {wanted:?}");
-        self.next = last + 1;
+        // The proxy resumes at the last revision that it knows the watcher to have reached.
+        let has_choice = world.settings.proxy.is_some_and(|proxy| proxy.endpoints > 1);
+        let are_synced = self.watchers.iter().all(|it| {
+            it.created.is_some_and(|it| it.is_synced && it.at <= created.at + PROMPT / 3)
+        });
+        let fault = world.liveness.sole(created.at).filter(|_| has_choice && are_synced);
+        // An isolated member can still report its progress.
+        let known_at = fault
+            .map(|it| it.began - if it.fault == Fault::Isolate { PROMPT / 3 } else { REFRESH });
+        let known = known_at.filter(|at| created.at < *at).map_or(0, |at| history.revision_at(at));
+        let delivered = watcher.missing(history).map_or(known, |missing| known.min(missing - 1));
+        delivered.max(watcher.next - 1)
     }
-}
-
-fn revision_of(event: &Event) -> i64 {
-    event.kv.as_ref().expect("an event has a key").mod_revision
 }

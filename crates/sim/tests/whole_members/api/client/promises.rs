@@ -1,0 +1,163 @@
+//! The promises about failures and delays that apply to every call.
+
+use std::time::Duration;
+
+use etched_apply::error::Error;
+use etched_authentication::Credentials;
+use etched_member::state::gate::Gate;
+use http::HeaderValue;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::super::history::GUEST;
+use super::super::liveness::{Disturbance, STEERING};
+use super::super::plan::Fault;
+use super::rpc::{self, Rpc};
+use super::{Client, PROMPT, Place, Style, is};
+
+/// The message of a JSON call whose client has left before its member could propose it.
+pub(super) const DEPARTED: &str = "the client left while its call was held";
+/// A member learns within this time that a client has closed its connection.
+const NOTICE: Duration = Duration::from_millis(100);
+
+impl Client {
+    /// Whether a call that has gone to `places` had to succeed promptly.
+    pub(super) fn must_be_served(
+        &self,
+        rpc: &Rpc,
+        began: Instant,
+        places: &[Place],
+        error: Option<&Status>,
+    ) -> bool {
+        let liveness = &self.world.liveness;
+        if liveness.is_healthy_since(began) {
+            return true;
+        }
+        let is_spared =
+            !places.is_empty() && places.iter().all(|place| liveness.spares(place.machine, began));
+        let is_steered = || {
+            let lacks_leader = error.is_some_and(|error| is(error, Error::NoLeader));
+            !rpc.is_local
+                && !(lacks_leader && self.requires_leader)
+                && self.is_steered_since(began, true)
+        };
+        let is_owed = is_spared || is_steered() || self.needs_no_catch_up(rpc, began, places);
+        self.world.count("calls owed during a fault", usize::from(is_owed));
+        is_owed
+    }
+
+    /// Whether something has kept this client away from the only faulty member since `time`. `is_redirectable` says whether
+    /// `RedirectClients` covers its call.
+    pub(crate) fn is_steered_since(&self, time: Instant, is_redirectable: bool) -> bool {
+        let world = &self.world;
+        let Some(fault) = world.liveness.lasting(time, STEERING) else { return false };
+        if self.is_proxied() {
+            let has_choice = world.settings.proxy.is_some_and(|proxy| proxy.endpoints > 1);
+            let is_absent = matches!(fault.fault, Fault::Kill | Fault::Freeze);
+            return has_choice && (is_absent || fault.makes_unfit());
+        }
+        let is_hidden = fault.fault == Fault::Exile && world.has(Gate::HideUnjoinedMember);
+        let is_redirected =
+            is_redirectable && self.style == Style::Go && world.has(Gate::RedirectClients);
+        self.endpoints.len() > 1
+            && (fault.fault == Fault::Kill
+                || is_hidden && self.style != Style::Json
+                || is_redirected && fault.makes_unfit())
+    }
+
+    /// A follower that applies nothing still serves some calls, if it knows the token and the caller's rights are the same.
+    fn needs_no_catch_up(&self, rpc: &Rpc, began: Instant, places: &[Place]) -> bool {
+        let lags = |it: Disturbance| it.fault == Fault::HangApply && !it.hits_leader;
+        let token = self.token.borrow();
+        let knows_token =
+            |place| token.as_ref().is_some_and(|it| it.accepted_by.borrow().contains(place));
+        rpc.is_local
+            && self.user != GUEST
+            && self.world.liveness.sole(began).is_some_and(lags)
+            && matches!(places, [place] if knows_token(place))
+    }
+
+    /// Whether the member had to check a call against the current users. A local call need not without a quorum.
+    pub(super) fn must_know_rights(&self, rpc: &Rpc, began: Instant) -> bool {
+        let keeps_leader = |it: &Disturbance| it.fault == Fault::HangApply && !it.hits_leader;
+        let liveness = &self.world.liveness;
+        !rpc.is_local
+            || liveness.is_healthy_since(began)
+            || liveness.sole(began).as_ref().is_some_and(keeps_leader)
+    }
+
+    pub(super) fn check_prompt(
+        &self,
+        rpc: &Rpc,
+        began: Instant,
+        limit: Option<Duration>,
+        error: Option<&Status>,
+    ) {
+        let name = rpc.name;
+        assert!(began.elapsed() < PROMPT, "a working quorum does not answer: {name}");
+        let Some(error) = error else { return };
+        let is_excused = match error.code() {
+            Code::Unavailable => false,
+            Code::DeadlineExceeded => limit.is_some_and(|limit| began.elapsed() >= limit / 2),
+            // A half-closed write does not wait for its token.
+            Code::Cancelled => self.half_closes && self.token.borrow().is_some(),
+            _ => true,
+        };
+        assert!(is_excused, "a working quorum fails a call: {name}: {error}");
+    }
+
+    /// Checks the error of an attempt or a stream that has begun at `began`.
+    pub(crate) fn check_failure(&self, rpc: &Rpc, place: Place, began: Instant, status: &Status) {
+        let name = rpc.name;
+        let is_internal =
+            matches!(status.code(), Code::Internal | Code::DataLoss | Code::Unimplemented);
+        assert!(!is_internal, "a call fails with an internal error: {name}: {status}");
+        let world = &self.world;
+        let Some(machine) =
+            world.machines.get(place.machine).filter(|it| it.exits.get() == place.process)
+        else {
+            return;
+        };
+        if is(status, Error::NoLeader) {
+            let restarted = machine.snapshot_at.get().filter(|at| at.elapsed() < PROMPT);
+            let has_leader = restarted.is_some_and(|at| {
+                at <= began
+                    && world.liveness.is_repaired_since(at)
+                    && world.liveness.sole(at).is_some()
+            });
+            assert!(!has_leader, "a member forgets its leader for a snapshot: {name}");
+        }
+        if is(status, Error::Timeout) && !rpc.is_local && rpc.name != rpc::KEEP_ALIVE.name {
+            let is_published = machine.api().is_none_or(|api| api.member.lifecycle.is_published());
+            assert!(is_published, "a call does not wait until its member is published: {name}");
+        }
+    }
+
+    /// If a fault keeps the member at `place` from proposing a JSON write now, returns until when.
+    pub(super) fn holds_write_until(&self, place: Place, token: Option<&str>) -> Option<Instant> {
+        let world = &self.world;
+        let fault = world.liveness.lasting(Instant::now(), Duration::ZERO)?;
+        let api =
+            world.machines[place.machine].api().filter(|_| fault.machine == Some(place.machine))?;
+        let token = token.map(|token| HeaderValue::from_str(token).expect("plain text"));
+        let is_token_ahead =
+            || api.member.is_token_ahead(&Credentials::new(token.as_ref(), None, true));
+        let is_held = match fault.fault {
+            Fault::Freeze => fault.until - fault.began >= world.settings.config.election_timeout,
+            Fault::Isolate | Fault::Exile => {
+                fault.began.elapsed() > NOTICE
+                    && (api.member.leader().is_none() || is_token_ahead())
+            }
+            Fault::HangApply => is_token_ahead(),
+            _ => false,
+        };
+        is_held.then_some(fault.until)
+    }
+
+    /// Whether the member must drop a write whose client leaves now. A stall could hide that from the member.
+    pub(super) fn has_left_in_time(&self, began: Instant, held_until: Option<Instant>) -> bool {
+        held_until.is_some_and(|until| Instant::now() + NOTICE < until)
+            && self.world.liveness.sole(began).is_some()
+            && !self.world.settings.faults.contains(&Fault::StallConnections)
+    }
+}

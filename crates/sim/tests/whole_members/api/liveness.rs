@@ -1,0 +1,120 @@
+//! The record of faults, and what the cluster still owes its clients during them. `docs/FAILOVER.md` has the promises.
+//!
+//! | faults | who must be served promptly |
+//! | --- | --- |
+//! | none for a while | every client |
+//! | all at one machine | the clients of the other machines, after a failover |
+//! | a single one | also the clients that are steered away from that machine |
+
+use std::cell::RefCell;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::plan::Fault;
+
+/// After this time without a fault, a cluster must work. It covers an election, a snapshot, and a request timeout.
+const RECOVERY: Duration = Duration::from_secs(8);
+/// A single member only has to start, and its clients to reconnect.
+const RECOVERY_ALONE: Duration = Duration::from_secs(2);
+/// The other members have replaced a lost leader after this time, even if the first election has failed.
+const FAILOVER: Duration = Duration::from_secs(5);
+/// After this time, a faulty member redirects clients, and the proxy avoids it.
+pub(super) const STEERING: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Disturbance {
+    pub(super) fault: Fault,
+    /// None if the fault is not limited to one member.
+    pub(super) machine: Option<usize>,
+    pub(super) hits_leader: bool,
+    pub(super) began: Instant,
+    /// The planned end.
+    pub(super) until: Instant,
+    pub(super) ended: Option<Instant>,
+}
+
+pub(super) struct Liveness {
+    size: usize,
+    all: RefCell<Vec<Disturbance>>,
+}
+
+impl Liveness {
+    pub(super) fn new(size: usize) -> Self {
+        Self { size, all: RefCell::default() }
+    }
+
+    /// Records a fault while `effect` runs.
+    pub(super) async fn during(&self, disturbance: Disturbance, effect: impl Future<Output = ()>) {
+        let at = self.all.borrow().len();
+        self.all.borrow_mut().push(disturbance);
+        effect.await;
+        self.all.borrow_mut()[at].ended = Some(Instant::now());
+    }
+
+    /// The faults that may have had an effect since `time`.
+    pub(super) fn since(&self, time: Instant) -> Vec<Disturbance> {
+        let recovery = if self.size == 1 { RECOVERY_ALONE } else { RECOVERY };
+        let all = self.all.borrow();
+        all.iter().filter(|it| it.ended.is_none_or(|end| time < end + recovery)).copied().collect()
+    }
+
+    /// Whether the cluster has had no excuse for any failure since `time`. A missing voter is none.
+    pub(super) fn is_healthy_since(&self, time: Instant) -> bool {
+        self.since(time).iter().all(|it| it.fault == Fault::AddVoter)
+    }
+
+    /// Whether every fault had ended by `time`, although the cluster may still be recovering.
+    pub(super) fn is_repaired_since(&self, time: Instant) -> bool {
+        self.all.borrow().iter().all(|it| it.ended.is_some_and(|end| end <= time))
+    }
+
+    /// The only fault since `time`, if it leaves a quorum.
+    pub(super) fn sole(&self, time: Instant) -> Option<Disturbance> {
+        let [only] = self.since(time)[..] else { return None };
+        (self.size > 1 && only.machine.is_some()).then_some(only)
+    }
+
+    /// The only fault since `time`, if it had then lasted for `age`, and lasts until now.
+    pub(super) fn lasting(&self, time: Instant, age: Duration) -> Option<Disturbance> {
+        self.sole(time).filter(|it| it.began + age <= time && Instant::now() < it.until)
+    }
+
+    /// Whether all faults since `time` have hit the same member of a cluster, and none has left its clients in silence.
+    pub(super) fn has_one_victim_since(&self, time: Instant) -> bool {
+        let faults = self.since(time);
+        let is_silent = |it: &Disturbance| {
+            matches!(it.fault, Fault::PowerCut | Fault::Freeze | Fault::StallConnections)
+        };
+        self.size > 1
+            && faults
+                .iter()
+                .all(|it| it.machine.is_some() && it.machine == faults[0].machine && !is_silent(it))
+    }
+
+    /// Whether `machine` has belonged to a working quorum since `time`, while another machine had faults.
+    pub(super) fn spares(&self, machine: usize, time: Instant) -> bool {
+        let faults = self.since(time);
+        let Some(victim) = faults.first().and_then(|first| first.machine) else { return false };
+        let has_disk_fault = faults.iter().any(Disturbance::is_of_disk);
+        let delay = if has_disk_fault { RECOVERY } else { FAILOVER };
+        // When one of several faults ends, the victim may become the leader while another one continues.
+        let changed = |it: &Disturbance| it.ended.filter(|_| faults.len() > 1).unwrap_or(it.began);
+        machine < self.size
+            && machine != victim
+            && faults.iter().all(|it| it.machine == Some(victim) && changed(it) + delay <= time)
+    }
+}
+
+impl Disturbance {
+    fn is_of_disk(&self) -> bool {
+        matches!(self.fault, Fault::SlowDisk | Fault::HangLog | Fault::HangApply)
+    }
+
+    /// Whether the member runs, and notices that it cannot serve.
+    pub(super) fn makes_unfit(&self) -> bool {
+        // A leader with a hanging disk first has to hand over.
+        let hangs = matches!(self.fault, Fault::HangLog | Fault::HangApply) && !self.hits_leader;
+        hangs || matches!(self.fault, Fault::Isolate | Fault::Exile)
+    }
+}
