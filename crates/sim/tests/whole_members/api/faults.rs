@@ -33,7 +33,12 @@ pub(super) async fn inject(world: &Rc<World>, fault: Fault, rng: &mut Rng) {
     // These have more than one target, or strike at an unknown time.
     let is_wider = matches!(
         fault,
-        Fault::CrashSoon | Fault::StopAll | Fault::CutLink | Fault::KillProxy | Fault::AddVoter
+        Fault::CrashSoon
+            | Fault::StopAll
+            | Fault::CutLink
+            | Fault::KillProxy
+            | Fault::AddVoter
+            | Fault::Replace
     );
     let disturbance = Disturbance {
         fault,
@@ -103,7 +108,17 @@ async fn run(world: &Rc<World>, fault: Fault, machine: &Machine, time: Duration,
             world.proxy.killed.notify_one();
             return sleep(proxy::DOWNTIME).await;
         }
-        Fault::AddVoter => return members::add_voter(world, time, rng).await,
+        Fault::AddVoter | Fault::Replace => {
+            // As with etcd, a single member would lose its quorum forever. The administrator makes one change at a time.
+            if world.machines.len() > 1 && !world.changes_voters.replace(true) {
+                match fault {
+                    Fault::AddVoter => members::add_voter(world, time, rng).await,
+                    _ => members::replace(world, machine, rng).await,
+                }
+                world.changes_voters.set(false);
+            }
+            return;
+        }
     }
     sleep(until - Instant::now()).await;
 }

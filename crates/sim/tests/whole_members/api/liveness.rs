@@ -69,6 +69,11 @@ impl Liveness {
         self.all.borrow().iter().all(|it| it.ended.is_some_and(|end| end <= time))
     }
 
+    /// When the last of the current faults is planned to end.
+    pub(super) fn repaired_at(&self) -> Option<Instant> {
+        self.all.borrow().iter().filter(|it| it.ended.is_none()).map(|it| it.until).max()
+    }
+
     /// The only fault since `time`, if it leaves a quorum.
     pub(super) fn sole(&self, time: Instant) -> Option<Disturbance> {
         let [only] = self.since(time)[..] else { return None };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_api::state::Api;
+use etched_cluster::initial::InitialMember;
 use etched_member::raft::stepped::Thread;
 use etched_sim::{Loss, SimDisk};
 use tokio::sync::{Notify, watch};
@@ -24,6 +25,18 @@ pub(super) struct Slowness {
     pub(super) until: Instant,
 }
 
+/// How far the replacement of a machine's member has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    Member,
+    /// The member may have been removed.
+    Leaving,
+    /// No process starts.
+    Removed,
+    /// A start may fail, because it needs the other members.
+    Joining,
+}
+
 pub(super) struct Machine {
     pub(super) number: usize,
     pub(super) peer_url: String,
@@ -33,6 +46,9 @@ pub(super) struct Machine {
     /// The services of the running member.
     pub(super) api: RefCell<Option<Arc<Api>>>,
     pub(super) is_running: Cell<bool>,
+    pub(super) standing: Cell<Standing>,
+    /// The value of `--initial-cluster` after a replacement, and empty before one.
+    pub(super) joins: RefCell<Vec<InitialMember>>,
     /// The number of processes that have exited. A restart on a snapshot stays in the same process.
     pub(super) exits: Cell<u64>,
     /// Set to true to request a graceful stop.
@@ -60,6 +76,8 @@ impl Machine {
             port: Rc::default(),
             api: RefCell::default(),
             is_running: Cell::new(false),
+            standing: Cell::new(Standing::Member),
+            joins: RefCell::default(),
             exits: Cell::new(0),
             stop: watch::Sender::new(false),
             killed: Notify::new(),

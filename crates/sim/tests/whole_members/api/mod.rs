@@ -23,7 +23,7 @@ mod world;
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::shrink;
 
@@ -39,6 +39,8 @@ const ACTIONS: &str = "ETCHED_SIM_ACTIONS";
 const OUTCOME: &str = "outcome: ";
 /// Maximum number of runs spent on shrinking a failure.
 const SHRINK_RUNS_MAX: usize = 150;
+/// A run takes seconds. After this time, its thread is blocked.
+const REAL_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Event counts by name. The entry `trace` holds a checksum of the whole run.
 type Outcome = BTreeMap<String, u64>;
@@ -90,8 +92,10 @@ fn run_here(seed: u64, actions: &[usize]) {
     entropy::fix(seed);
     let mut plan = plan::Plan::new(seed);
     plan.actions = actions.iter().map(|at| plan.actions[*at]).collect();
-    let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(|| script::run(plan));
-    let outcome = thread.expect("a thread").join().expect("a panic ends the process");
+    let (sender, outcome) = std::sync::mpsc::channel();
+    let thread = std::thread::Builder::new().stack_size(64 << 20);
+    thread.spawn(move || sender.send(script::run(plan))).expect("a thread");
+    let outcome = outcome.recv_timeout(REAL_TIME_MAX).expect("a run ends");
     println!("{OUTCOME}{}", serde_json::to_string(&outcome).expect("numbers"));
 }
 
@@ -121,6 +125,8 @@ fn check_enough_happens(all: &Outcome) {
     for (name, least) in [
         ("calls", 1000),
         ("JSON calls", 100),
+        ("proxied calls", 100),
+        ("calls owed during a fault", 100),
         ("failed calls", 50),
         ("writes", 200),
         ("reads", 80),

@@ -61,6 +61,8 @@ pub(super) enum Fault {
     KillProxy,
     /// The administrator adds a voter that never starts, and removes it later.
     AddVoter,
+    /// The administrator removes the member, and adds one with an empty data directory in its place.
+    Replace,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -117,6 +119,8 @@ pub(super) struct Settings {
     pub(super) fault_count: usize,
     pub(super) focus: Focus,
     pub(super) has_bursts: bool,
+    /// Compactions spare the revisions of this last period.
+    pub(super) retention: Duration,
     pub(super) proxy: Option<ProxySettings>,
 }
 
@@ -162,6 +166,7 @@ fn near_fault(workload: Workload, fault: Duration, rng: &mut Rng) -> Duration {
         Workload::ChangeRights | Workload::EnableAuth | Workload::Compact => {
             fault + below(rng, distance)
         }
+        Workload::Watch if rng.chance(50) => below(rng, distance),
         _ if rng.chance(25) => below(rng, fault),
         _ => fault - below(rng, distance),
     }
@@ -196,11 +201,11 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
     ]);
     let auth = rng.pick(&[Auth::Off, Auth::Off, Auth::Later, Auth::On, Auth::On]);
     let victim = (size > 1 && rng.chance(25)).then(|| rng.below(size));
-    let proxy = rng.chance(if focus == Focus::Watches { 55 } else { 25 }).then(|| ProxySettings {
+    let proxy = rng.chance(if focus == Focus::Watches { 65 } else { 25 }).then(|| ProxySettings {
         share: rng.pick(&[40, 90]),
         endpoints: rng.pick(&[1, 2, size, size, size]).min(size),
         latency: millis(rng, &[0, 1, 8]),
-        sync_interval: millis(rng, &[0, 0, 7000]),
+        sync_interval: millis(rng, &[0, 0, 4000, 8000]),
         ordering: rng.chance(30),
     });
     Settings {
@@ -219,6 +224,7 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
         // Most promises about time hold only during a single fault.
         fault_count: rng.pick(&[1, 1, 1, 1, 1, 2, 3, 5, 8]),
         focus,
+        retention: millis(rng, &[0, 0, 4000, 15_000]),
         has_bursts: focus == Focus::Watches && rng.chance(25),
         proxy,
     }
@@ -257,15 +263,19 @@ fn fault_kinds(has_victim: bool, has_proxy: bool, rng: &mut Rng) -> Vec<Fault> {
     kinds.extend([SlowDisk, HangLog, HangApply, HangApply, ResetConnections, MoveLeader]);
     if !has_victim {
         kinds.extend([PowerCut, CrashSoon, StopAll, Freeze, Freeze, Freeze, CutLink]);
-        kinds.extend([StallConnections, AddVoter]);
-        kinds.extend(if has_proxy { &[KillProxy, StallConnections, Freeze][..] } else { &[] });
+        kinds.extend([StallConnections, AddVoter, Replace]);
+        kinds.extend(if has_proxy {
+            &[KillProxy, StallConnections, Freeze, Freeze][..]
+        } else {
+            &[]
+        });
     }
     (0..rng.pick(&[1, 2, 3, 8])).map(|_| rng.pick(&kinds)).collect()
 }
 
 fn faults(settings: &Settings, rng: &mut Rng) -> Vec<Action> {
     let fault = |_| Action {
-        at: Duration::from_secs(3) + below(rng, LENGTH / 2),
+        at: Duration::from_secs(3) + below(rng, LENGTH * 3 / 5),
         kind: Kind::Fault(rng.pick(&settings.faults)),
         seed: rng.next_u64(),
     };
@@ -277,15 +287,15 @@ fn workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {
     let in_focus =
         |focus, many: &'static [usize], few| if settings.focus == focus { many } else { few };
     let mut counts: Vec<(Workload, &[usize])> = vec![
-        (Keys, in_focus(Focus::Calls, &[4, 7], &[1, 2])),
+        (Keys, in_focus(Focus::Calls, &[4, 7], in_focus(Focus::Watches, &[2, 3], &[1, 2]))),
         (Watch, in_focus(Focus::Watches, &[4, 8], &[0, 0, 1])),
-        (Lease, in_focus(Focus::Leases, &[5, 9], &[0, 0, 2])),
+        (Lease, in_focus(Focus::Leases, &[5, 9], in_focus(Focus::Watches, &[0, 3], &[0, 0, 2]))),
         (Lock, in_focus(Focus::Locks, &[5, 8], &[0, 0, 0, 3])),
         (Compact, in_focus(Focus::Watches, &[2, 6], &[0, 1, 3])),
         (Inspect, in_focus(Focus::Calls, &[2, 5], &[0, 0, 1])),
         (Defragment, &[0, 0, 0, 2]),
         (Burst, if settings.has_bursts { &[1, 2] } else { &[0] }),
-        (AddLearner, &[0, 0, 0, 0, 2]),
+        (AddLearner, &[0, 0, 1, 2]),
     ];
     if rng.chance(if settings.focus == Focus::Locks { 35 } else { 5 }) {
         counts.extend([(Campaign, &[2, 4][..]), (Observe, &[1])]);
@@ -297,7 +307,7 @@ fn workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {
         counts.push((ChangeRole, &[0, 0, 0, 1]));
     }
     if settings.auth != Auth::Off && settings.focus == Focus::Watches {
-        counts.extend([(GuestWatch, &[1, 3][..]), (ChangeRights, &[1])]);
+        counts.extend([(GuestWatch, &[1, 3][..]), (ChangeRights, &[2])]);
     }
     if settings.auth == Auth::Later {
         counts.push((EnableAuth, &[1]));

@@ -19,6 +19,7 @@ use etched_api::kept_state::KeptState;
 use etched_api::serving::{end_service, until_port_opens};
 use etched_api::state::Api;
 use etched_api::v3rpc::{ReadPool, resume_cleanups};
+use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
 use etched_member::lifecycle::{StopReason, Transition};
 use etched_member::peers::links::client::PeerClient;
@@ -36,7 +37,7 @@ use tokio::sync::watch;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::machine::Machine;
+use super::machine::{Machine, Standing};
 use super::world::World;
 use crate::host::{Failed, Member, THREADS};
 use crate::operator::network::{Listener, Peer, Streams};
@@ -57,8 +58,10 @@ pub(super) async fn live(world: Rc<World>, number: usize) {
     let port = Rc::clone(&machine.port);
     world.wires.client_ports.borrow_mut().insert(machine.client_url.clone(), port);
     loop {
-        while Instant::now() < machine.down_until.get() {
-            sleep_until(machine.down_until.get()).await;
+        while Instant::now() < machine.down_until.get()
+            || machine.standing.get() == Standing::Removed
+        {
+            sleep_until(machine.down_until.get().max(Instant::now() + STEP)).await;
         }
         machine.stop.send_replace(false);
         machine.is_running.set(true);
@@ -73,6 +76,10 @@ pub(super) async fn live(world: Rc<World>, number: usize) {
             exit = Box::pin(supervisor.run()) => match exit {
                 Exit::Stopped => {}
                 Exit::NotStarted(_) if *machine.stop.borrow() => {}
+                Exit::NotStarted(error) if machine.standing.get() != Standing::Member => {
+                    world.log(format_args!("m{number} does not start: {error}"));
+                }
+                Exit::Removed if machine.standing.get() == Standing::Leaving => {}
                 Exit::NotStarted(error) => panic!("a member does not start: m{number}: {error}"),
                 Exit::Failed(_, failure) => panic!("a member fails: m{number}: {failure}"),
                 Exit::Removed => panic!("a member believes that it was removed: m{number}"),
@@ -219,7 +226,7 @@ impl Server {
     fn new(world: &Rc<World>, number: usize) -> Self {
         let settings = &world.settings;
         let machine = &world.machines[number];
-        let process = Process {
+        let mut process = Process {
             config: Config {
                 name: initial(number).name,
                 advertise_peer_urls: initial(number).peer_urls,
@@ -234,6 +241,10 @@ impl Server {
             seed: settings.seed ^ machine.exits.get(),
             stop: machine.stop.subscribe(),
         };
+        if !machine.joins.borrow().is_empty() {
+            process.config.initial_cluster = machine.joins.borrow().clone();
+            process.config.initial_cluster_state = ClusterState::Existing;
+        }
         let world = Rc::clone(world);
         Self { world, number, process, kept: Cell::new(None), was_published: Cell::new(false) }
     }

@@ -29,6 +29,7 @@ pub(super) struct World {
     pub(super) ends_at: Cell<Instant>,
     pub(super) liveness: Liveness,
     pub(super) proxy: Proxy,
+    pub(super) changes_voters: Cell<bool>,
     /// Notified when the holder of a lock or the leader of an election begins to release it.
     pub(super) releasing: Notify,
     /// The periods in which a request may have been delayed without its member knowing.
@@ -48,6 +49,7 @@ impl World {
             history: RefCell::default(),
             ends_at: Cell::new(Instant::now()),
             proxy: Proxy::default(),
+            changes_voters: Cell::new(false),
             releasing: Notify::new(),
             delays: RefCell::default(),
             outcome: RefCell::default(),

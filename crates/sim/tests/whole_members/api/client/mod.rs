@@ -79,6 +79,7 @@ struct Token {
     text: String,
     /// How many times the guest's password had been changed when this token was issued.
     password_changes: u64,
+    issued_at: Instant,
     accepted_by: RefCell<BTreeSet<Place>>,
 }
 
@@ -398,7 +399,12 @@ impl Client {
         match self.repeat(&rpc::AUTHENTICATE, &request, None, trail).await {
             Ok(pb::AuthenticateResponse { token: text, .. }) => {
                 let password_changes = self.world.history().password_changes;
-                let token = Token { text, password_changes, accepted_by: RefCell::default() };
+                let token = Token {
+                    text,
+                    password_changes,
+                    issued_at: Instant::now(),
+                    accepted_by: RefCell::default(),
+                };
                 self.token.replace(Some(Rc::new(token)));
                 Ok(())
             }

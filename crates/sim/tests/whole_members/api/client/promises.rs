@@ -67,14 +67,18 @@ impl Client {
 
     /// A follower that applies nothing still serves some calls, if it knows the token and the caller's rights are the same.
     fn needs_no_catch_up(&self, rpc: &Rpc, began: Instant, places: &[Place]) -> bool {
-        let lags = |it: Disturbance| it.fault == Fault::HangApply && !it.hits_leader;
-        let token = self.token.borrow();
-        let knows_token =
-            |place| token.as_ref().is_some_and(|it| it.accepted_by.borrow().contains(place));
-        rpc.is_local
+        let world = &self.world;
+        let issued_at = self.token.borrow().as_ref().map(|token| token.issued_at);
+        let lags = |it: Disturbance| {
+            matches!(it.fault, Fault::HangApply | Fault::HangLog)
+                && !it.hits_leader
+                && issued_at.is_some_and(|at| at + NOTICE < it.began)
+        };
+        (rpc.is_local || rpc.name == rpc::TIME_TO_LIVE.name)
             && self.user != GUEST
-            && self.world.liveness.sole(began).is_some_and(lags)
-            && matches!(places, [place] if knows_token(place))
+            && places.len() == 1
+            && !self.is_proxied()
+            && world.liveness.sole(began).is_some_and(lags)
     }
 
     /// Whether the member had to check a call against the current users. A local call need not without a quorum.

@@ -7,7 +7,7 @@ use etched_fuzz::Rng;
 use etched_proto::authpb::{Permission, permission};
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::super::client::rpc::{self, Rpc};
 use super::super::client::{APP, Client, PASSWORD, ROOT};
@@ -87,7 +87,10 @@ pub(super) async fn change_rights(world: &Rc<World>, rng: &mut Rng) {
 }
 
 pub(super) async fn compact(world: &Rc<World>, rng: &mut Rng) {
-    let revision = (world.history().seen - rng.pick(&[0, 0, 3, 20])).max(1);
+    let retained = Instant::now()
+        .checked_sub(world.settings.retention)
+        .map_or(1, |time| world.history().revision_at(time));
+    let revision = (world.history().seen - rng.pick(&[0, 0, 3, 20])).clamp(1, retained);
     let request = pb::CompactionRequest { revision, physical: rng.chance(30) };
     command(&Client::any(world, ROOT, rng), &rpc::COMPACT, request).await;
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::super::client::{APP, Client, Stream, Style, is, rpc};
 use super::super::history::{KEYS, SECRETS};
 use super::super::liveness::STEERING;
+use super::super::machine::Machine;
 use super::super::plan::{Auth, Fault, below, millis};
 use super::super::world::{Task, World};
 use super::keys;
@@ -26,7 +27,7 @@ const SAFE_TTL: Duration = Duration::from_secs(10);
 pub(super) struct Session {
     client: Rc<Client>,
     pub(super) id: i64,
-    _keeper: Task,
+    _keepers: Vec<Task>,
 }
 
 impl Session {
@@ -38,16 +39,23 @@ impl Session {
         let ttl = Duration::from_secs(ttl as u64);
         client.world.history().promise(id, sent + ttl);
         client.log(format_args!("has the lease {id:x} for {ttl:?}"));
-        let keeper = Keeper {
+        // Several parts of a program may renew the same lease.
+        let count = if rng.chance(10) { 2 } else { 1 };
+        let keeper = |_| Keeper {
             client: Rc::clone(client),
             id,
             ttl,
             granted_at: sent,
-            interval: if rng.chance(15) { RETRY / 3 } else { ttl / 3 },
+            interval: if count > 1 || rng.chance(10) {
+                RETRY / 4 + below(rng, RETRY / 2)
+            } else {
+                ttl / 3
+            },
             gives_up: rng.chance(25),
             renews_once: client.style != Style::Go || rng.chance(10),
         };
-        Some(Self { client: Rc::clone(client), id, _keeper: Task::spawn(keeper.run()) })
+        let keepers = (0..count).map(keeper).map(|keeper| Task::spawn(keeper.run())).collect();
+        Some(Self { client: Rc::clone(client), id, _keepers: keepers })
     }
 
     pub(super) fn is_revoked(&self) -> bool {
@@ -56,8 +64,8 @@ impl Session {
 
     /// Revokes the lease, or leaves it to expire.
     pub(super) async fn close(self, rng: &mut Rng) {
-        let Self { client, id, _keeper: keeper } = self;
-        drop(keeper);
+        let Self { client, id, _keepers: keepers } = self;
+        drop(keepers);
         if rng.chance(60) {
             client.world.history().release(id);
             let _ = client.call::<()>(&rpc::REVOKE, &pb::LeaseRevokeRequest { id }).await;
@@ -194,13 +202,30 @@ impl Keeper {
         }
     }
 
+    /// Few leases are left to expire right after a renewal, so this asks the leader's lessor, which counts whole seconds.
+    fn check_leader_keeps(&self, end: Instant) {
+        let Some(api) =
+            self.client.world.machines.iter().find(|it| it.is_leader()).and_then(Machine::api)
+        else {
+            return;
+        };
+        let last_second =
+            (api.member.now() + (end - Instant::now())).saturating_sub(Duration::from_millis(1001));
+        let lease = api.member.lessor().time_to_live(self.id, last_second, false);
+        assert_ne!(lease.and_then(|it| it.remaining), Some(0), "a lease ends early: {:x}", self.id);
+    }
+
     fn confirm(&self, sent: Instant, response: &pb::LeaseKeepAliveResponse) {
         let id = self.id;
         let history = &mut *self.client.world.history();
         self.client.log(format_args!("has renewed {id:x} for {} s", response.ttl));
         assert_eq!(response.id, id, "a renewal is answered for another lease");
         if response.ttl > 0 {
-            history.promise(id, sent + Duration::from_secs(response.ttl as u64));
+            let end = sent + Duration::from_secs(response.ttl as u64);
+            history.promise(id, end);
+            if self.client.world.is_healthy_since(sent) {
+                self.check_leader_keeps(end);
+            }
             self.client.world.count("renewals", 1);
         } else {
             assert!(history.leases[&id].revoked.is_some(), "a live lease is reported gone: {id:x}");

@@ -79,7 +79,10 @@ pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
         match candidate.acquire(patience.map(|limit| below(rng, limit)), rng.chance(30)).await {
             Ok(won) => {
                 let hold = if rng.chance(15) { Duration::from_secs(12) } else { hold };
-                candidate.hold(&won, below(rng, hold), rng).await;
+                // What a fault has delayed takes effect when the fault ends.
+                let repair = world.liveness.repaired_at().filter(|_| rng.chance(50));
+                let outlast = repair.map(|at| at + 4 * REACTION - Instant::now());
+                candidate.hold(&won, outlast.unwrap_or_else(|| below(rng, hold)), rng).await;
                 world.releasing.notify_waiters();
                 candidate.release(Some(&won)).await;
             }
@@ -235,7 +238,8 @@ impl Candidate {
             // After a fault, a member deletes a key only while an older one exists. After a snapshot, it may keep the key
             // of a Campaign.
             let must_go = match turn_at {
-                Some(turn_at) => is_undisturbed && turn_at > left_at + self.client.transit(),
+                Some(turn_at) if is_undisturbed => turn_at > left_at + self.client.transit(),
+                Some(turn_at) => self.has_waited_until_snapshot(loss, place, left_at, turn_at),
                 None => is_undisturbed || self.contest == Contest::Lock,
             };
             if !must_go {
@@ -247,6 +251,27 @@ impl Candidate {
         }
     }
 
+    /// Whether a snapshot has ended a Lock at a member that was isolated when the call's turn came. The member then deletes
+    /// the key even though it is the oldest.
+    fn has_waited_until_snapshot(
+        &self,
+        loss: &Loss,
+        place: Place,
+        left_at: Instant,
+        turn_at: Instant,
+    ) -> bool {
+        let world = &self.client.world;
+        let snapshot_at = world.machines.get(place.machine).and_then(|it| it.snapshot_at.get());
+        let fault = world.liveness.sole(loss.began).filter(|it| it.fault == Fault::Isolate);
+        self.contest == Contest::Lock
+            && snapshot_at.is_some_and(|at| left_at < at + REACTION && at < left_at + REACTION)
+            && fault.is_some_and(|it| {
+                it.machine == Some(place.machine)
+                    && it.began + REACTION < turn_at
+                    && turn_at < it.until
+            })
+    }
+
     /// Returns the key of a failed call, provided that no other call uses the key and the call's member applied its
     /// creation in time.
     fn key_known_to_member(&self, loss: &Loss) -> Option<(KeyValue, Place)> {
@@ -254,7 +279,9 @@ impl Candidate {
         let place = *loss.places.last()?;
         let own = history.get(&self.key, history.revision())?;
         // Without faults, a call that has waited for a while is the only one that uses the key.
-        if loss.began.elapsed() >= REACTION && self.client.world.is_healthy_since(loss.began) {
+        let world = &self.client.world;
+        let since = if world.machines.len() == 1 { Instant::now() - REACTION } else { loss.began };
+        if loss.began.elapsed() >= REACTION && world.is_healthy_since(since) {
             return Some((own, place));
         }
         let applied_at = history.applied_at(place.machine, own.create_revision)?;

@@ -1,16 +1,25 @@
-//! An administrator who adds members that never start, mistypes their URLs and ids, and removes them again.
+//! An administrator who adds, replaces and removes members, and mistypes their URLs and ids.
 
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use etched_cluster::initial::InitialMember;
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
-use tokio::time::{Instant, sleep};
+use etched_sim::Loss;
+use etched_wal::disk::Disk as _;
+use tokio::time::sleep;
 use tonic::Code;
 
 use super::super::client::{Client, ROOT, rpc};
-use super::super::plan::below;
+use super::super::machine::{Machine, Standing};
+use super::super::plan::{Fault, below};
 use super::super::world::World;
+use crate::operator::site::initial;
+
+/// The pause before a command is repeated.
+const PAUSE: Duration = Duration::from_millis(500);
 
 /// Nothing listens at these URLs. The second one is useless, but has the form that etcd requires.
 const LEARNER_URLS: [&str; 2] = ["http://127.0.0.1:98", "http://:"];
@@ -40,33 +49,91 @@ pub(super) async fn add_learner(world: &Rc<World>, rng: &mut Rng) {
     }
 }
 
-/// Returns when the voter is gone again. As with etcd, a single member would lose its quorum forever.
+/// Returns when the voter is gone again.
 pub(in super::super) async fn add_voter(world: &Rc<World>, time: Duration, rng: &mut Rng) {
-    if world.machines.len() == 1 {
-        return;
-    }
     let client = &Client::any(world, ROOT, rng);
     if let Some(id) = add(client, VOTER_URL, false, rng).await {
         make_mistakes(client, id, rng).await;
     }
     sleep(time).await;
-    // An addition without a response can take effect until the cluster has recovered.
     loop {
-        let began = Instant::now();
-        let request = pb::MemberListRequest { linearizable: true };
-        if let Ok(pb::MemberListResponse { members, .. }) =
-            client.call(&rpc::LIST_MEMBERS, &request).await
-        {
-            match members.iter().find(|member| member.peer_ur_ls == [VOTER_URL]) {
-                Some(pb::Member { id, .. }) => {
-                    let request = pb::MemberRemoveRequest { id: *id };
-                    let _ = client.call::<()>(&rpc::REMOVE_MEMBER, &request).await;
-                }
-                None if world.is_healthy_since(began) => return,
-                None => {}
-            }
+        remove(client, VOTER_URL).await;
+        // An addition without a response can take effect until a request timeout has passed.
+        sleep(world.settings.config.request_timeout()).await;
+        if find(client, VOTER_URL).await.is_none() {
+            return;
         }
-        sleep(Duration::from_millis(500)).await;
+    }
+}
+
+/// Returns when the new member of `machine` is a voter, and serves clients.
+pub(in super::super) async fn replace(world: &Rc<World>, machine: &Machine, rng: &mut Rng) {
+    let url = &machine.peer_url;
+    let client = &Client::at(world, ROOT, (machine.number + 1) % world.machines.len(), rng);
+    machine.standing.set(Standing::Leaving);
+    remove(client, url).await;
+    sleep(below(rng, Duration::from_secs(2))).await;
+    machine.standing.set(Standing::Removed);
+    machine.kill(Loss::Process);
+    sleep(PAUSE).await;
+    let aside = format!("/removed{}", world.count("removed members", 1));
+    machine
+        .disk
+        .rename(&world.settings.config.data_dir, Path::new(&aside))
+        .expect("a data directory");
+    machine.disk.sync_dir(Path::new("/")).expect("a working disk");
+    while find(client, url).await.is_none() {
+        add(client, url, rng.chance(60), rng).await;
+        sleep(PAUSE).await;
+    }
+    loop {
+        let members = list(client).await;
+        let initial = |member: &pb::Member| InitialMember {
+            name: if member.peer_ur_ls == [url.as_str()] {
+                initial(machine.number).name
+            } else {
+                format!("{:x}", member.id)
+            },
+            peer_urls: member.peer_ur_ls.clone(),
+        };
+        machine.joins.replace(members.iter().map(initial).collect());
+        machine.standing.set(Standing::Joining);
+        let own = members
+            .iter()
+            .find(|member| member.peer_ur_ls == [url.as_str()])
+            .expect("it was added");
+        if own.is_learner {
+            let _ = client
+                .call::<()>(&rpc::PROMOTE_MEMBER, &pb::MemberPromoteRequest { id: own.id })
+                .await;
+        } else if machine.api().is_some_and(|api| api.member.lifecycle.is_published()) {
+            world.count("replaced members", 1);
+            return machine.standing.set(Standing::Member);
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Retries until no member has this URL.
+async fn remove(client: &Client, url: &str) {
+    while let Some(id) = find(client, url).await {
+        let _ = client.call::<()>(&rpc::REMOVE_MEMBER, &pb::MemberRemoveRequest { id }).await;
+        sleep(PAUSE).await;
+    }
+}
+
+async fn find(client: &Client, url: &str) -> Option<u64> {
+    list(client).await.iter().find(|member| member.peer_ur_ls == [url]).map(|member| member.id)
+}
+
+/// Retries until there is a quorum.
+async fn list(client: &Client) -> Vec<pb::Member> {
+    loop {
+        let request = pb::MemberListRequest { linearizable: true };
+        match client.call::<pb::MemberListResponse>(&rpc::LIST_MEMBERS, &request).await {
+            Ok(response) => return response.members,
+            Err(_) => sleep(PAUSE).await,
+        }
     }
 }
 
@@ -96,8 +163,9 @@ async fn make_mistakes(client: &Client, id: u64, rng: &mut Rng) {
     let request = pb::MemberRemoveRequest { id: id ^ (1 << rng.below(64)) };
     let result = client.call::<()>(&rpc::REMOVE_MEMBER, &request).await;
     assert!(result.is_err(), "a member that does not exist is removed");
+    let stays_taken = !client.world.settings.faults.contains(&Fault::Replace);
     let taken = &rng.one_of(&client.world.machines).peer_url;
-    let url = if rng.chance(30) { taken } else { rng.pick(&INVALID_URLS) };
+    let url = if stays_taken && rng.chance(30) { taken } else { rng.pick(&INVALID_URLS) };
     let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![url.into()] };
     let result = client.call::<()>(&rpc::UPDATE_MEMBER, &request).await;
     assert!(result.is_err(), "a member gets a URL that is invalid or taken: {url}");

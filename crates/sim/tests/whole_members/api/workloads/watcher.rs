@@ -29,12 +29,24 @@ pub(super) struct Creation {
 }
 
 impl Watcher {
-    /// `seen` is a recent revision.
-    pub(super) fn new(prefix: &str, wants_progress: bool, seen: i64, rng: &mut Rng) -> Self {
+    /// `seen` is a recent revision. Watchers with the same `subject` want the same events, so the proxy can combine them.
+    pub(super) fn new(
+        prefix: &str,
+        subject: u64,
+        wants_progress: bool,
+        seen: i64,
+        rng: &mut Rng,
+    ) -> Self {
+        let subject = &mut Rng::new(subject);
+        let wants_fragments = rng.chance(if prefix == BULK { 40 } else { 10 });
         Self {
-            span: if prefix == BULK { Span::prefix(BULK) } else { any_span(prefix, rng) },
-            wants_previous: rng.chance(40),
-            wants_fragments: rng.chance(if prefix == BULK { 50 } else { 10 }),
+            span: if prefix == BULK || subject.chance(40) {
+                Span::prefix(prefix)
+            } else {
+                any_span(prefix, subject)
+            },
+            wants_previous: subject.chance(40) || wants_fragments,
+            wants_fragments,
             wants_progress,
             next: rng.pick(&[0, 0, 0, 1, seen / 2, seen + 3]),
             id: 0,

@@ -17,6 +17,8 @@ use super::super::history::{BULK, GUEST, History, KEYS, SECRETS};
 use super::super::plan::{Auth, Fault, below, millis};
 use super::watcher::{Creation, Watcher};
 
+/// Nobody writes the keys with this prefix.
+const QUIET: &str = "q/";
 /// In a healthy cluster, an event or a requested progress notification reaches a waiting client within this time.
 const PROMPT: Duration = Duration::from_secs(3);
 /// How often a stubborn client repeats a compacted watch. Each cancellation waits for the next tenth of a second.
@@ -57,12 +59,16 @@ pub(super) async fn run(client: &Client, rng: &mut Rng) {
     let prefixes: &[&str] = match client.user {
         GUEST => &[SECRETS],
         _ if world.settings.has_bursts => &[BULK, BULK, KEYS],
-        _ => &[KEYS, KEYS, SECRETS],
+        _ if world.settings.auth != Auth::Off => &[KEYS, SECRETS, SECRETS, QUIET],
+        _ => &[KEYS, KEYS, QUIET],
     };
     let seen = world.history().seen;
     let wants_progress = rng.chance(60);
     let count = rng.pick(&[1, 1, 3]);
-    let watcher = |_| Watcher::new(rng.pick(prefixes), wants_progress, seen, rng);
+    let watcher = |_| {
+        let subject = if rng.chance(65) { world.settings.seed } else { rng.next_u64() };
+        Watcher::new(rng.pick(prefixes), subject, wants_progress, seen, rng)
+    };
     let mut watchers: Vec<Watcher> = (0..count).map(watcher).collect();
     let mut is_retry = false;
     loop {
@@ -124,7 +130,7 @@ impl<'a> Follower<'a> {
         let world = &self.client.world;
         let slowness = rng.pick(&[0, 0, 10]);
         let curiosity = rng.pick(&[0, 0, 10, 50]);
-        let restlessness = rng.pick(&[0, 1, 3]);
+        let restlessness = rng.pick(&[0, 0, 1, 3]);
         self.is_half_closed = curiosity == 0 && rng.chance(20);
         if self.is_half_closed {
             self.stream.half_close();
@@ -193,6 +199,10 @@ impl<'a> Follower<'a> {
         let is_excused = may_lack_rights && status.code() == Code::Unavailable
             || !world.is_healthy_since(opened);
         assert!(is_excused, "a healthy cluster ends a watch stream: {status}");
+        let can_move = self.watchers.iter().all(|watcher| watcher.wants_progress);
+        let is_retried = status.message() == REFUSED || is(status, Error::NoLeader);
+        let is_lost = client.is_steered_since(opened, can_move) && !is_retried && !may_lack_rights;
+        assert!(!is_lost, "a watch does not reach the working members: {status}");
         let is_quiet = |it: &Watcher| it.created.is_some() && !it.wants_progress;
         let is_moved = is(status, Error::Redirect) && self.watchers.iter().any(is_quiet);
         assert!(
