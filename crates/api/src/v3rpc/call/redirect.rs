@@ -151,7 +151,11 @@ pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
     let is_repeated = call.client == Client::Go
         && !matches!(call.method, Method::RangeStream | Method::Observe | Method::Snapshot);
     let can_redirect = is_repeated && member.config.has(Gate::RedirectClients);
-    member.lifecycle.wait_for(|phase| can_redirect && phase.is_unfit()).await;
+    // Even without the gate, a lease must not expire at a member that lacks a quorum.
+    let renews = is_repeated && call.method == Method::LeaseKeepAlive;
+    let must_leave =
+        |phase: Phase| can_redirect && phase.is_unfit() || renews && phase.lacks_quorum();
+    member.lifecycle.wait_for(must_leave).await;
     sleep(HOLD).await;
 }
 
