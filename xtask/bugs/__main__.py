@@ -33,7 +33,7 @@ SIMULATIONS = {
     "api": "simulated_clients_get_what_is_promised",
 }
 # Without `--gate`, a finder tries the seeds from 1 to this one.
-SEEDS_MAX = {"membership": 1000, "members": 300, "operator": 100, "api": 300, "robust": 30}
+SEEDS_MAX = {"membership": 1000, "members": 300, "operator": 100, "api": 3000, "robust": 30}
 # These suites can also fail by chance. So their failure counts only if its output has the text `says`.
 SUITES = ("robust", "crash", "etcd3")
 TESTS = ROOT / "compat-tests"

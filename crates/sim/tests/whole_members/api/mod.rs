@@ -27,10 +27,25 @@ use std::time::{Duration, Instant};
 
 use crate::shrink;
 
-/// The seeds that every test run uses. Each large seed finds one of the bugs in `xtask/bugs/bugs.toml`. After a change
+/// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test finds. After a change
 /// to the plan or the workloads, `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 8] =
-    [1, 7, 42_636_135, 71_788_267, 130_370_366, 496_570_218, 722_749_081, 741_250_458];
+const FIXED_SEEDS: [u64; 15] = [
+    44_085_891,
+    65_837_137,
+    151_740_222,
+    187_129_069,
+    335_579_524,
+    349_219_600,
+    355_656_525,
+    368_076_522,
+    387_676_397,
+    565_500_602,
+    661_203_960,
+    711_165_108,
+    838_247_661,
+    897_096_285,
+    988_225_780,
+];
 /// The test that a child process runs.
 const TEST: &str = "api::simulated_clients_get_what_is_promised";
 /// Tells a child process which actions of its seed to run, as a JSON list of their numbers.

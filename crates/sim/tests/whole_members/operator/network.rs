@@ -27,7 +27,7 @@ use etched_member::state::member::MemberState;
 use etched_proto::raftpb::Message;
 use etched_sim::SimDisk;
 use etched_storage::View;
-use etched_transport::Error;
+use etched_transport::{Error, RESPONDER};
 use http::{Request, Response};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -345,11 +345,15 @@ impl Wires {
             Listener::Standby(_) => return None,
             Listener::Member(peer) if peer.port.is_some() => {
                 let socket = peer.port.as_ref()?.connect(route)?;
+                let responder = peer.state.member_id;
                 drop(peer);
-                tokio::select! {
+                let mut response = tokio::select! {
                     response = http1::exchange(socket, request, false) => response?,
                     () = caller.closed() => return None,
-                }
+                };
+                // The transport adds this header. Without it, the member would pass for an old release.
+                response.headers_mut().insert(RESPONDER, responder.into());
+                response
             }
             Listener::Member(peer) => {
                 let member = Arc::clone(&peer.state);

@@ -37,8 +37,7 @@ impl Client {
             !places.is_empty() && places.iter().all(|place| liveness.spares(place.machine, began));
         let is_steered = || {
             let lacks_leader = error.is_some_and(|error| is(error, Error::NoLeader));
-            !rpc.is_local
-                && !(lacks_leader && self.requires_leader)
+            !(rpc.is_local || lacks_leader && self.requires_leader)
                 && self.is_steered_since(began, true)
         };
         let is_owed = is_spared || is_steered() || self.needs_no_catch_up(rpc, began, places);

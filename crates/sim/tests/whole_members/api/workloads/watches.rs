@@ -343,8 +343,7 @@ impl<'a> Follower<'a> {
             return watcher.next - i64::from(self.client.is_proxied());
         };
         if !self.client.is_proxied() {
-            let is_unlimited = world.settings.budgets.limit.is_none();
-            let is_queued = is_unlimited && world.is_healthy_since(created.at);
+            let is_queued = world.settings.budgets.limit.is_none();
             return watcher.next + if is_queued { QUEUED_REVISIONS } else { 0 };
         }
         // The proxy resumes at the last revision that it knows the watcher to have reached.
