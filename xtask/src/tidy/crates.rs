@@ -365,6 +365,7 @@ const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
         "etched-sim",
         &[
             "etched-api",
+            "etched-proxy",
             "etched-system",
             "etched-mvcc",
             "etched-auth-store",
