@@ -209,6 +209,22 @@ async fn a_member_that_has_met_another_history_keeps_asking_those_who_have_it() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_that_has_met_another_history_waits_while_its_quorum_elects_a_leader() {
+    for (running, wanted) in [(&[2, 3][..], OTHER_HISTORY), (&[2], "starts")] {
+        let member = Stopped::with_data(&[]);
+        for id in running {
+            let mut view = view(*id);
+            RESTORED(&mut view);
+            view.has_leader = false;
+            member.others.run(view);
+        }
+        assert_has(&member.outcome().await, "starts");
+        let finding = DataFault::OtherHistory { history: history(1, 8), others: Vec::new() };
+        assert_has(&member.prepare(&mut member.start(Some(finding))).await, wanted);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_damaged_log_stays_until_a_quorum_of_its_own_history_gives_a_new_id() {
     for (change, wanted) in [
         (RESTORED, OTHER_HISTORY),

@@ -92,6 +92,26 @@ impl Survey {
         })
     }
 
+    /// Returns whether a quorum of a cluster with a different history is running and expects a member at `urls`. Unlike
+    /// [`Self::has_active_fork`], this also holds while that cluster elects a leader.
+    pub(crate) fn has_forked_quorum(
+        &self,
+        own: Caller,
+        urls: &[String],
+        history: &LogHistory,
+    ) -> bool {
+        let forked = || {
+            self.views()
+                .filter(|view| view.cluster_id == own.cluster_id && view.contradicts(history))
+        };
+        forked().filter(|view| find_by_urls(&view.members, urls).is_some()).any(|view| {
+            let voters = || view.members.iter().filter(|member| !member.is_learner);
+            let running =
+                voters().filter(|voter| forked().any(|other| other.member_id == voter.id));
+            running.count() > voters().count() / 2
+        })
+    }
+
     /// Returns whether member `own` was replaced automatically, and the cluster still expects a member at `urls`.
     pub(crate) fn has_replaced(&self, own: Caller, urls: &[String], history: &LogHistory) -> bool {
         self.with_same_history(own, history).any(|view| {

@@ -45,7 +45,11 @@ pub(super) fn step<D: Disk>(
     let own = log.caller;
     let has = log.describe();
     let is_checked = config.has(Gate::SelfRepair);
-    if is_checked && survey.has_active_fork(own, round.own_urls(), history) {
+    // An election among the others must not release a member that has already stopped because of their history.
+    let has_stopped = matches!(round.finding, Some(DataFault::OtherHistory { .. }));
+    let is_forked = survey.has_active_fork(own, round.own_urls(), history)
+        || has_stopped && survey.has_forked_quorum(own, round.own_urls(), history);
+    if is_checked && is_forked {
         return Ok(Step::wait_on_fork(config, survey, &has));
     }
     if survey.has_replaced(own, round.own_urls(), history) && config.has(Gate::AutoJoin) {
