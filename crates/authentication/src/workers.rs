@@ -1,22 +1,20 @@
-//! A thread pool for CPU-heavy work, so that it does not block other requests.
+//! Runs CPU-heavy work on separate threads, so that it does not block other requests.
 //!
 //! Callers queue while no thread is free. A canceled caller is removed from the queue.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 
 use etched_apply::error::Error;
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use etched_system::pool::{Pool, Task};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of queued requests. Further ones are rejected, because the queue already holds half an hour of CPU
 /// time at the default cost. This far exceeds the number of clients that lose their tokens at once.
 pub(super) const WAITING_MAX: usize = 30_000;
 
-type Job = Box<dyn FnOnce() + Send>;
-
-/// A pool of threads. They start when jobs overlap, and end when the pool is dropped.
+/// Two groups of threads with a common queue. The threads end when they are idle, or when this is dropped.
 pub(super) struct WorkerPool {
     primary: ThreadGroup,
     /// Threads that use only idle cores.
@@ -25,14 +23,9 @@ pub(super) struct WorkerPool {
 }
 
 struct ThreadGroup {
-    name: &'static str,
-    threads: usize,
-    is_low_priority: bool,
+    threads: Arc<Pool>,
     /// One permit for each thread.
     permits: Arc<Semaphore>,
-    jobs: Sender<Job>,
-    queue: Arc<Mutex<Receiver<Job>>>,
-    started: Mutex<usize>,
     started_jobs: AtomicUsize,
     /// Whether callers run their jobs themselves.
     is_inline: AtomicBool,
@@ -50,22 +43,14 @@ struct WaitGuard<'a>(&'a AtomicUsize);
 impl WorkerPool {
     /// A pool of `threads` threads, and `helpers` threads that use only idle cores.
     pub(super) fn new(name: &'static str, threads: usize, helpers: usize) -> Self {
-        let group = |threads, is_low_priority| {
-            let (jobs, queue) = channel();
-            ThreadGroup {
-                name,
-                threads,
-                is_low_priority,
-                permits: Arc::new(Semaphore::new(threads)),
-                jobs,
-                queue: Arc::new(Mutex::new(queue)),
-                started: Mutex::new(0),
-                started_jobs: AtomicUsize::new(0),
-                is_inline: AtomicBool::new(false),
-            }
+        let group = |threads, count| ThreadGroup {
+            threads,
+            permits: Arc::new(Semaphore::new(count)),
+            started_jobs: AtomicUsize::new(0),
+            is_inline: AtomicBool::new(false),
         };
-        let primary = group(threads, false);
-        let helpers = group(helpers, true);
+        let primary = group(Pool::new(name, threads), threads);
+        let helpers = group(Pool::with_low_priority(name, helpers), helpers);
         Self { primary, helpers, waiting: AtomicUsize::new(0) }
     }
 
@@ -133,17 +118,17 @@ impl WorkerPermit<'_> {
         if self.group.is_inline.load(Ordering::Relaxed) {
             return Ok(work());
         }
-        let (sender, receiver) = oneshot::channel();
         let permit = self.permit;
-        let job = Box::new(move || {
-            // The caller may have been canceled.
-            let _ = sender.send(work());
-            drop(permit);
+        let task = Task::new(move || {
+            let _permit = permit;
+            work()
         });
         self.group.started_jobs.fetch_add(1, Ordering::Relaxed);
-        self.group.start_threads()?;
-        self.group.jobs.send(job).map_err(|_| Error::Stopped)?;
-        receiver.await.map_err(|_| Error::Stopped)
+        if let Err(error) = self.group.threads.submit(&task) {
+            tracing::error!(error = %error, "cannot start a thread for passwords or tokens");
+            return Err(Error::Stopped);
+        }
+        task.result().await.ok_or(Error::Stopped)
     }
 }
 
@@ -152,38 +137,10 @@ impl ThreadGroup {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         permit.map(|permit| WorkerPermit { group: self, permit }).map_err(|_| Error::Stopped)
     }
-
-    /// Starts threads until there is one for each acquired permit.
-    fn start_threads(&self) -> Result<(), Error> {
-        let mut started = self.started.lock();
-        while *started < self.threads - self.permits.available_permits() {
-            let receiver = Arc::clone(&self.queue);
-            let is_low_priority = self.is_low_priority;
-            let number = *started;
-            let kind = if is_low_priority { "-idle" } else { "" };
-            let thread = std::thread::Builder::new().name(format!("{}{kind}-{number}", self.name));
-            let work = move || {
-                if is_low_priority {
-                    etched_system::lower_priority();
-                }
-                work(&receiver);
-            };
-            if let Err(error) = thread.spawn(work) {
-                tracing::error!(error = %error, "cannot start a thread for {}", self.name);
-                break;
-            }
-            *started += 1;
-        }
-        if *started == 0 { Err(Error::Stopped) } else { Ok(()) }
-    }
 }
 
-fn work(jobs: &Mutex<Receiver<Job>>) {
-    loop {
-        let next = jobs.lock().recv();
-        match next {
-            Ok(job) => job(),
-            Err(_) => return,
-        }
+impl Drop for ThreadGroup {
+    fn drop(&mut self) {
+        self.threads.stop(Duration::ZERO);
     }
 }

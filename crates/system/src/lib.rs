@@ -1,5 +1,5 @@
-//! What the server asks of the operating system: memory and CPU limits, free disk space, file handles and thread
-//! priorities. The memory budgets are derived from these limits.
+//! What the server asks of the operating system: memory and CPU limits, free disk space, file handles, threads and
+//! their priorities. The memory budgets are derived from these limits.
 //!
 //! ```text
 //! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
@@ -15,6 +15,7 @@ mod go_variables;
 #[cfg(target_os = "linux")]
 mod only_handle;
 mod page_cache;
+pub mod pool;
 mod priority;
 mod terminal;
 mod volume;

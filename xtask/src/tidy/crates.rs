@@ -327,7 +327,7 @@ const RULES: [CrateRule; 41] = [
     CrateRule { name: "etched-exposition", may_use: &[], must_not_reach: &NET_AND_RAFT },
     CrateRule {
         name: "etched-net",
-        may_use: &["etched-exposition", "etched-proto", "etched-tls"],
+        may_use: &["etched-exposition", "etched-proto", "etched-system", "etched-tls"],
         must_not_reach: &["raft", "redb"],
     },
     CrateRule { name: "etched-cli", may_use: &["etched-cluster"], must_not_reach: &NET },

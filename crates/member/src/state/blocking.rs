@@ -1,18 +1,10 @@
-//! Pools of threads for blocking work. Unlike tokio's pool, they do not panic if the system refuses a thread.
+//! Runs a member's blocking work on a [`Pool`], or inline in the simulation.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
-use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Weak};
-use std::task::{Poll, Waker};
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::sync::Arc;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
-
-/// A thread ends after this time without work.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub use etched_system::pool::Pool;
+use etched_system::pool::Task;
 
 thread_local! {
     static ENTERED: RefCell<Option<Arc<Pool>>> = const { RefCell::new(None) };
@@ -20,12 +12,12 @@ thread_local! {
 
 #[cfg(any(test, feature = "testing"))]
 thread_local! {
-    static SIMULATED_DELAY: std::cell::Cell<Option<Duration>> = const { std::cell::Cell::new(None) };
+    static SIMULATED_DELAY: std::cell::Cell<Option<std::time::Duration>> = const { std::cell::Cell::new(None) };
 }
 
 /// From now on, this thread does its blocking work itself, and waits for `delay` before and after it.
 #[cfg(any(test, feature = "testing"))]
-pub fn simulate(delay: Duration) {
+pub fn simulate(delay: std::time::Duration) {
     SIMULATED_DELAY.set(Some(delay));
 }
 
@@ -34,6 +26,13 @@ pub fn simulate(delay: Duration) {
 pub enum IfRefused {
     Skip,
     RunHere,
+}
+
+/// Creates the pool that [`run`] uses on this thread.
+pub fn enter(threads_max: usize) -> Arc<Pool> {
+    let pool = Pool::new("blocking", threads_max);
+    ENTERED.set(Some(Arc::clone(&pool)));
+    pool
 }
 
 /// As [`run_on`], with the pool that this thread has entered.
@@ -52,139 +51,32 @@ pub fn run_on<T: Send + 'static>(
     if_refused: IfRefused,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Option<T>> {
-    let task = Arc::new(Mutex::new(Task { work: Some(work), result: None, waker: None }));
+    let task = Task::new(work);
     async move {
         #[cfg(any(test, feature = "testing"))]
         if SIMULATED_DELAY.get().is_some() {
-            Box::pin(run_simulated(&*task)).await;
-            return task.lock().result.take()?.ok();
+            Box::pin(run_simulated(&task)).await;
+            return task.result().await;
         }
-        let job = Arc::downgrade(&task);
         let Some(pool) = pool else {
+            let job = Arc::downgrade(&task);
             tokio::task::spawn_blocking(move || job.upgrade().map(|job| job.run())).await.ok()?;
-            return task.lock().result.take()?.ok();
+            return task.result().await;
         };
-        if !pool.submit(job) {
+        if pool.submit(&task).is_err() {
             match if_refused {
                 IfRefused::Skip => return None,
                 IfRefused::RunHere => task.run(),
             }
         }
-        let result = poll_fn(|context| {
-            let mut task = task.lock();
-            task.waker = Some(context.waker().clone());
-            task.result.take().map_or(Poll::Pending, Poll::Ready)
-        });
-        result.await.ok()
+        task.result().await
     }
 }
 
 #[cfg(any(test, feature = "testing"))]
-async fn run_simulated(job: &impl Job) {
+async fn run_simulated<T>(task: &Task<impl FnOnce() -> T, T>) {
     let delay = SIMULATED_DELAY.get().unwrap_or_default();
     tokio::time::sleep(delay).await;
-    job.run();
+    task.run();
     tokio::time::sleep(delay).await;
-}
-
-struct Task<F, T> {
-    work: Option<F>,
-    result: Option<thread::Result<T>>,
-    waker: Option<Waker>,
-}
-
-trait Job: Send + Sync {
-    fn run(&self);
-}
-
-impl<F: FnOnce() -> T + Send, T: Send> Job for Mutex<Task<F, T>> {
-    fn run(&self) {
-        let work = self.lock().work.take();
-        let result = work.map(|work| catch_unwind(AssertUnwindSafe(work)));
-        let mut task = self.lock();
-        task.result = result;
-        if let Some(waker) = task.waker.take() {
-            drop(task);
-            waker.wake();
-        }
-    }
-}
-
-/// Threads that start when they are needed, and end when they are idle.
-pub struct Pool {
-    name: &'static str,
-    threads_max: usize,
-    state: Mutex<State>,
-    changed: Condvar,
-}
-
-#[derive(Default)]
-struct State {
-    queue: VecDeque<Weak<dyn Job>>,
-    handles: Vec<JoinHandle<()>>,
-    threads: usize,
-    is_stopped: bool,
-}
-
-impl Pool {
-    pub fn new(name: &'static str, threads_max: usize) -> Arc<Self> {
-        Arc::new(Self { name, threads_max, state: Mutex::default(), changed: Condvar::new() })
-    }
-
-    /// Creates the pool that [`run`] uses on this thread.
-    pub fn enter(threads_max: usize) -> Arc<Self> {
-        let pool = Self::new("blocking", threads_max);
-        ENTERED.set(Some(Arc::clone(&pool)));
-        pool
-    }
-
-    /// Waits up to `timeout` for running work. Queued work never runs.
-    pub fn stop(&self, timeout: Duration) {
-        let mut state = self.state.lock();
-        state.is_stopped = true;
-        let handles = std::mem::take(&mut state.handles);
-        self.changed.notify_all();
-        self.changed.wait_while_for(&mut state, |state| state.threads > 0, timeout);
-        if state.threads == 0 {
-            for handle in handles {
-                let _ = handle.join();
-            }
-        }
-    }
-
-    /// Returns false if there is no thread to run the job.
-    fn submit(self: &Arc<Self>, job: Weak<dyn Job>) -> bool {
-        let mut state = self.state.lock();
-        if !self.changed.notify_one() && state.threads < self.threads_max {
-            let pool = Arc::clone(self);
-            match thread::Builder::new().name(self.name.to_owned()).spawn(move || pool.serve()) {
-                Ok(handle) => {
-                    state.handles.push(handle);
-                    state.threads += 1;
-                }
-                Err(_) if state.threads == 0 => return false,
-                Err(_) => {}
-            }
-        }
-        state.queue.push_back(job);
-        true
-    }
-
-    fn serve(&self) {
-        let mut state = self.state.lock();
-        while !state.is_stopped {
-            if let Some(job) = state.queue.pop_front() {
-                MutexGuard::unlocked(&mut state, move || job.upgrade().map(|job| job.run()));
-            } else if self.changed.wait_for(&mut state, IDLE_TIMEOUT).timed_out()
-                && state.queue.is_empty()
-            {
-                break;
-            }
-        }
-        state.threads -= 1;
-        state.handles.retain(|handle| handle.thread().id() != thread::current().id());
-        if state.is_stopped {
-            self.changed.notify_all();
-        }
-    }
 }

@@ -3,22 +3,23 @@
 //! A lookup blocks until the name servers respond, even after its connection has closed. Each lookup therefore runs on
 //! a dedicated thread, and the number of threads is limited. Each address may run only one lookup at a time, so a
 //! client with slow name servers cannot occupy all threads.
-//!
-//! The member's thread pool does not fit here. The gRPC proxy has no member, and a rejected connection must report why
-//! the system refused a thread.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use etched_system::pool::{Pool, Task};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of concurrent lookups. Further lookups wait, and their connections are closed at the timeout.
 const LOOKUPS_MAX: usize = 8;
 
 /// Runs either the forward or the reverse lookups of one listener type (client or peer).
 pub(super) struct LookupPool {
+    threads: Arc<Pool>,
+    /// One permit for each thread, so that the pool's queue does not grow.
     permits: Arc<Semaphore>,
     addresses: Addresses,
 }
@@ -28,7 +29,17 @@ type Addresses = Arc<Mutex<HashMap<IpAddr, Arc<Semaphore>>>>;
 
 impl Default for LookupPool {
     fn default() -> Self {
-        Self { permits: Arc::new(Semaphore::new(LOOKUPS_MAX)), addresses: Addresses::default() }
+        Self {
+            threads: Pool::new("names", LOOKUPS_MAX),
+            permits: Arc::new(Semaphore::new(LOOKUPS_MAX)),
+            addresses: Addresses::default(),
+        }
+    }
+}
+
+impl Drop for LookupPool {
+    fn drop(&mut self) {
+        self.threads.stop(Duration::ZERO);
     }
 }
 
@@ -51,20 +62,16 @@ impl LookupPool {
             _per_address: per_address,
             _entry: entry,
         };
-        let (sender, receiver) = oneshot::channel();
-        let thread = std::thread::Builder::new().name("names".to_owned());
-        let lookup = move || {
-            let found = work();
-            // The caller may have stopped waiting.
-            let _ = sender.send(found);
-            drop(guard);
-        };
-        thread.spawn(lookup).map_err(|error| failed(&error))?;
-        receiver.await.map_err(|error| failed(&error))
+        let task = Task::new(move || {
+            let _guard = guard;
+            work()
+        });
+        self.threads.submit(&task).map_err(|error| failed(&error))?;
+        task.result().await.ok_or_else(|| failed(&"the lookup has panicked"))
     }
 }
 
-/// The resources that a lookup holds until its thread exits. The fields are dropped in declaration order.
+/// The resources that a lookup holds until it ends. The fields are dropped in declaration order.
 struct LookupGuard {
     _permit: OwnedSemaphorePermit,
     _per_address: OwnedSemaphorePermit,
@@ -154,9 +161,7 @@ mod tests {
             while let Some(done) = self.tasks.join_next().await {
                 assert_eq!(done.expect("no panic"), Ok(()));
             }
-            // A thread releases its permit only after sending its result, so wait for all permits.
-            let all = self.lookups.permits.acquire_many(LOOKUPS_MAX as u32).await;
-            drop(all.expect("never closed"));
+            assert_eq!(self.lookups.permits.available_permits(), LOOKUPS_MAX);
             self.begun.load(Ordering::SeqCst)
         }
     }
@@ -182,13 +187,6 @@ mod tests {
         assert_eq!(other, Ok(7));
         let lookups = Arc::clone(&hanging.lookups);
         assert_eq!(hanging.end().await, 20);
-        let mut done = false;
-        let mut tries = 0;
-        while !done && tries < 1_000_000 {
-            // The last thread may not have ended yet.
-            std::thread::yield_now();
-            (done, tries) = (lookups.addresses.lock().is_empty(), tries + 1);
-        }
-        assert!(done, "no address is remembered");
+        assert!(lookups.addresses.lock().is_empty(), "no address is remembered");
     }
 }

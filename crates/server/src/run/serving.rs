@@ -16,7 +16,7 @@ use etched_api::v3rpc::{BLOCKING_THREADS, ReadPool, ReadThreads, resume_cleanups
 use etched_member::auth::root_user;
 use etched_member::network_thread;
 use etched_member::start::{tasks, visibility};
-use etched_member::state::blocking::Pool;
+use etched_member::state::blocking;
 use etched_member::state::member::MemberState;
 use etched_wal::disk::Disk;
 use tokio::runtime::Runtime;
@@ -91,7 +91,7 @@ pub(super) fn spawn_peers(
     spawn("peers", move || {
         let local = LocalSet::new();
         let member = &api.member;
-        let blocking = Pool::enter(BLOCKING_THREADS);
+        let blocking = blocking::enter(BLOCKING_THREADS);
         network_thread::enter::enter(&local, member, number);
         local.spawn_local(etched_member::leases::pulse::run(Arc::clone(member), number));
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -118,7 +118,7 @@ pub(super) fn spawn_network<D: Disk>(
         let local = LocalSet::new();
         let member = &api.member;
         let reads = read_threads.pool();
-        let blocking = Pool::enter(BLOCKING_THREADS);
+        let blocking = blocking::enter(BLOCKING_THREADS);
         network_thread::enter::enter(&local, member, 0);
         reads.enter();
         local.spawn_local(etched_member::leases::pulse::run(Arc::clone(member), 0));
@@ -164,7 +164,7 @@ fn spawn_further_network(
         let Ok((runtime, receiver)) = started.recv() else { return };
         let local = LocalSet::new();
         let member = &api.member;
-        let blocking = Pool::enter(BLOCKING_THREADS);
+        let blocking = blocking::enter(BLOCKING_THREADS);
         network_thread::enter::enter(&local, member, number);
         reads.enter();
         local.spawn_local(etched_member::leases::pulse::run_on_demand(Arc::clone(member), number));
