@@ -127,7 +127,8 @@ struct Comparison {
 impl Comparison {
     async fn run_entry_comparisons(&self) {
         let member = &self.member;
-        let (mut from, mut unsupported) = (member.repair.hashes.lock().last(), BTreeMap::new());
+        let mut from = member.repair.hashes.lock().last();
+        let mut unsupported = BTreeMap::new();
         loop {
             let to = member.repair.hashes.lock().last();
             unsupported.retain(|_, since| clock::since(*since) < UNSUPPORTED_TTL);

@@ -60,11 +60,11 @@ fn refuse_bootstrapped(config: &Config, own: u64, existing: &[Member]) -> Result
             "With --feature-gates=AutoJoin=true on all members, that needs no command"
         };
         let text = format!(
-            "member {own:x} has already been bootstrapped: its cluster knows it, but its data are not here. Either give \
-             this member its data again (check --data-dir, --wal-dir and the mounts), or remove it from the cluster \
-             (etcdctl member remove {own:x} --endpoints=MEMBER_URL), add it \
-             anew (etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL), move what is left of its directory \
-             away, and start it with --initial-cluster-state=existing. {hint}"
+            "member {own:x} has already been bootstrapped: the cluster knows this member, but its data is missing. Either \
+             restore the data (check --data-dir, --wal-dir and the mounts), or replace the member: remove it \
+             (etcdctl member remove {own:x} --endpoints=MEMBER_URL), add it again \
+             (etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL), move its data directory away, and \
+             start it with --initial-cluster-state=existing. {hint}"
         );
         return Err(StartError::Bootstrap(text));
     }

@@ -56,7 +56,9 @@ impl CallGuard {
         client: &ClientCounters,
         sender: impl FnOnce() -> (Credentials, Option<SocketAddr>),
     ) -> Self {
-        let (api, began, client) = (Arc::clone(api), api.stopwatch(), client.clone());
+        let api = Arc::clone(api);
+        let began = api.stopwatch();
+        let client = client.clone();
         let audited = api.member.audit.as_ref().map(|_| {
             let (credentials, address) = sender();
             RefCell::new(AuditedCall::new(method, credentials, address))
