@@ -208,11 +208,12 @@ func TestAStopFailsNoRenewalOfTheGateway(t *testing.T) {
 	renewers.Wait()
 }
 
-func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing.T) {
-	t.Parallel()
-	NeedsEtched(t)
-	members, relays := behindRelays(t, threeEtched, 0, redirectClients, "--bcrypt-cost=4")
-	cut, cutID, admin := members[2], id(t, members[2]), client(t, members[2])
+// cutOffWithUsers starts three members with the user root, and cuts the last one off.
+func cutOffWithUsers(t *testing.T, flags ...string) (healthy, cut *Server) {
+	members, relays := behindRelays(t, threeEtched, 0, append(flags, "--bcrypt-cost=4")...)
+	cut = members[2]
+	cutID := id(t, cut)
+	admin := client(t, cut)
 	_, err := admin.UserAdd(soon(t), "root", "secret")
 	require.NoError(t, err)
 	_, err = admin.UserGrantRole(soon(t), "root", "root")
@@ -221,11 +222,41 @@ func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing
 	require.NoError(t, err)
 	isolate(relays, cut, cutID)
 	awaitImpairment(t, cut, "no_leader")
+	return members[0], cut
+}
 
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{members[0].Client, cut.Client},
+func rootAt(t *testing.T, endpoints ...string) *clientv3.Client {
+	c, err := clientv3.New(clientv3.Config{Endpoints: endpoints,
 		Username: "root", Password: "secret", DialTimeout: Deadline, Logger: zap.NewNop()})
 	require.NoError(t, err)
-	defer c.Close()
+	t.Cleanup(func() { c.Close() })
+	return c
+}
+
+func TestRenewalsWithAPasswordLeaveAMemberThatIsCutOffWithoutTheGate(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	healthy, cut := cutOffWithUsers(t)
+	c := rootAt(t, healthy.Client)
+	lease, err := c.Grant(soon(t), 600)
+	require.NoError(t, err)
+	c.SetEndpoints(healthy.Client, cut.Client)
+	// A stream reaches the member only once the client's connection to it is ready.
+	WithinSlowly(t, time.Minute, "a keep-alive stream that the member rejects", func() bool {
+		leases := clientv3.NewLease(c)
+		defer leases.Close()
+		renewals, err := leases.KeepAlive(t.Context(), lease.ID)
+		require.NoError(t, err)
+		require.NotNil(t, <-renewals, "the client has given its lease up")
+		return hasRefused(cut, "LeaseKeepAlive")
+	})
+}
+
+func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	healthy, cut := cutOffWithUsers(t, redirectClients)
+	c := rootAt(t, healthy.Client, cut.Client)
 	writesPass(t, c, cut)
 	lease, err := c.Grant(soon(t), 600)
 	require.NoError(t, err)

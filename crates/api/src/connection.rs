@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use etched_member::lifecycle::StopReason;
 use etched_member::state::config::Config;
-use etched_member::state::member::MemberState;
 use etched_net::http2::{self, RequestBody};
 use etched_net::origin::CallerResolver;
 use etched_net::tls_accept::HANDSHAKE_RECORD;
@@ -184,7 +183,7 @@ where
     let has_grpc = !matches!(connection.service, Service::Http(_));
     if has_grpc && begins_http2 {
         tokio::select! {
-            is_open = Box::pin(hold_handshake(&api.member, &socket)) => if !is_open? {
+            is_open = Box::pin(hold_handshake(&api, &socket)) => if !is_open? {
                 return Ok(());
             },
             () = wait_for_stop(stop.clone()) => return Ok(()),
@@ -220,12 +219,12 @@ where
 /// Delays the HTTP/2 handshake while gRPC clients should use other members, as etcd does before it has joined. A client
 /// that sends a request anyway has chosen this member, and is served. Returns false if the client disconnected.
 async fn hold_handshake<S: AsyncRead + Unpin>(
-    member: &MemberState,
+    api: &Api,
     socket: &gather_writes::BufferedSocket<S>,
 ) -> io::Result<bool> {
     let is_usable = async {
-        member.lifecycle.visible().await;
-        v3rpc::Redirects::delay_handshake(member).await;
+        api.member.lifecycle.visible().await;
+        v3rpc::Redirects::delay_handshake(api).await;
     };
     tokio::select! {
         biased;

@@ -48,6 +48,8 @@ pub struct Api {
     pub(super) snapshots: Arc<Semaphore>,
     /// Limits concurrent hash computations requested by clients.
     pub(super) hashes: Arc<Semaphore>,
+    /// When this member last closed a connection to move a keep-alive stream to another member.
+    pub(super) last_goaway: parking_lot::Mutex<Option<tokio::time::Instant>>,
     /// Counters of each method.
     pub methods: MethodCounters,
     /// Counters of each client.
@@ -94,6 +96,7 @@ impl Api {
             slow_reads: SlowReads::new(),
             snapshots: Arc::new(Semaphore::new(SNAPSHOTS_MAX)),
             hashes: Arc::new(Semaphore::new(PEER_HASHES_MAX)),
+            last_goaway: parking_lot::Mutex::default(),
             methods: MethodCounters::new(),
             clients: Clients::default(),
             draining: tokio::sync::watch::Sender::new(()),

@@ -71,12 +71,22 @@ pub fn serve(
     let credentials = credentials();
     let client = Client::new(&head, method, &request);
     let wants_leader = head.requires_leader;
+    let has_token = head.token().is_some();
     let response = move || match begun {
         Ok((encoding, deadline)) => {
             let compresses = encoding == Encoding::Gzip;
             let origin = CallContext { compresses, waits_since, ..connection.origins.anonymous() };
-            let call =
-                Call { api, connection, origin, method, encoding, deadline, guard: ending, client };
+            let call = Call {
+                api,
+                connection,
+                origin,
+                method,
+                encoding,
+                deadline,
+                guard: ending,
+                client,
+                has_token,
+            };
             let member = &call.api.member;
             // etcd accepts no clients before it is published, and the Go client abandons a watch after "no leader".
             let lacks_leader = wants_leader

@@ -83,6 +83,8 @@ pub(super) struct Call {
     pub(super) deadline: Option<Deadline>,
     pub(super) guard: CallGuard,
     pub(super) client: Client,
+    /// Whether the client has logged in with a password.
+    pub(super) has_token: bool,
 }
 
 impl Call {

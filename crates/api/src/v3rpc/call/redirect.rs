@@ -29,15 +29,16 @@ use etched_watch::Stream;
 use http::{Request, Response};
 use prost::Message as _;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::{Call, ResponseFuture, stopped};
+use crate::state::Api;
 
 /// How long a rejection is delayed. The Go client gives up after 100 attempts, which together must outlast an election.
 const HOLD: Duration = Duration::from_millis(100);
-/// How long an unfit member delays each HTTP/2 handshake when the feature gate is enabled. This exceeds the Go client's
-/// pause between two keep-alive streams, and is well below etcdctl's dial timeout.
+/// How long an unfit member delays the HTTP/2 handshakes that follow a GOAWAY. This exceeds the Go client's pause between
+/// two keep-alive streams, and is well below etcdctl's dial timeout.
 const HANDSHAKE_DELAY: Duration = Duration::from_millis(750);
 
 /// The kind of client, which determines how it reacts to a rejection.
@@ -77,18 +78,21 @@ pub struct Redirects {
 }
 
 impl Redirects {
-    /// If the feature gate is enabled, delays a new connection to an unfit member, so that connections to other members
-    /// become ready first.
-    pub async fn delay_handshake(member: &MemberState) {
-        if member.lifecycle.phase().is_unfit() && member.config.has(Gate::RedirectClients) {
-            let _ = timeout(HANDSHAKE_DELAY, member.lifecycle.wait_for(|it| !it.is_unfit())).await;
+    /// Delays a new connection to an unfit member that has just sent a client away (see [`on_failure`]), so that the
+    /// client's next keep-alive stream finds only other members ready.
+    pub async fn delay_handshake(api: &Api) {
+        let lifecycle = &api.member.lifecycle;
+        let follows_goaway =
+            || api.last_goaway.lock().is_some_and(|at| at.elapsed() < HANDSHAKE_DELAY);
+        if lifecycle.phase().is_unfit() && follows_goaway() {
+            let _ = timeout(HANDSHAKE_DELAY, lifecycle.wait_for(|it| !it.is_unfit())).await;
         }
     }
 
     /// Completes when the connection should be sent GOAWAY.
     pub async fn until_closing(&self, member: &MemberState) {
-        if member.lifecycle.is_published() && !member.config.has(Gate::RedirectClients) {
-            return std::future::pending().await;
+        if member.lifecycle.is_published() {
+            return self.closing().await;
         }
         // Boxed to keep idle connections small.
         Box::pin(async {
@@ -164,7 +168,7 @@ pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
 /// The Go client authenticates before each stream. With two endpoints, authentication would always land on the other
 /// member, and the stream on this one. gRPC retries a refused stream without authenticating again, except for a
 /// keep-alive stream. A keep-alive stream reaches another member only while the client has no ready connection to this
-/// one.
+/// one. The connection is closed even without the feature gate, because the client's leases would otherwise expire.
 pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<Body>) {
     use Method::{LeaseKeepAlive, Observe, RangeStream, Watch};
     let member = &call.api.member;
@@ -175,10 +179,10 @@ pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<B
     }
     if is_go
         && call.method == LeaseKeepAlive
+        && call.has_token
         && member.lifecycle.phase().is_unfit()
-        && member.auth.is_enabled()
-        && member.config.has(Gate::RedirectClients)
     {
+        *call.api.last_goaway.lock() = Some(Instant::now());
         call.connection.redirects.close();
     }
 }

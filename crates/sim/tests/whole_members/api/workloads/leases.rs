@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_fuzz::Rng;
-use etched_member::state::gate::Gate;
 use etched_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -20,7 +19,7 @@ use super::keys;
 
 /// The pause of Go's client between two streams, and between renewals that get no response.
 const RETRY: Duration = Duration::from_millis(500);
-/// Ten election timeouts. A Go client with all endpoints keeps such a lease while a single member fails.
+/// Ten election timeouts. A Go client with several endpoints keeps such a lease while a single member fails.
 const SAFE_TTL: Duration = Duration::from_secs(10);
 
 /// A lease that is renewed until this is dropped.
@@ -119,9 +118,9 @@ impl Keeper {
             .proxy
             .filter(|_| client.is_proxied())
             .map_or(client.endpoints.len(), |proxy| proxy.endpoints);
-        let has_choice = endpoints == world.machines.len()
-            || endpoints > 1
-                && (world.settings.auth == Auth::Off || world.has(Gate::RedirectClients));
+        // While authentication is disabled, a member cannot tell that a client tries to log in before each stream.
+        let logs_in_without_token = world.settings.auth == Auth::Later && !client.is_proxied();
+        let has_choice = endpoints > 2 || endpoints == 2 && !logs_in_without_token;
         let is_protected = world.liveness.has_one_victim_since(self.granted_at)
             && !self.renews_once
             && has_choice
