@@ -543,6 +543,11 @@ impl Node {
         self.raw.raft.term
     }
 
+    /// Whether this member has voted for itself in the current term, and has not won yet.
+    pub fn is_candidate(&self) -> bool {
+        self.raw.raft.state == StateRole::Candidate
+    }
+
     /// The leader's id; 0 when there is none.
     pub fn leader(&self) -> u64 {
         self.raw.raft.leader_id

@@ -7,6 +7,7 @@
 //! | a single one | also the clients that are steered away from that machine |
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -19,6 +20,11 @@ const RECOVERY: Duration = Duration::from_secs(8);
 const RECOVERY_ALONE: Duration = Duration::from_secs(2);
 /// The other members have replaced a lost leader after this time, even if the first election has failed.
 const FAILOVER: Duration = Duration::from_secs(5);
+/// A split vote delays a leader by at most this time: two election timeouts, and then a new election. Raft relies on chance
+/// to avoid split votes, so about one failover in a thousand has three in a row.
+const SPLIT_VOTE: Duration = Duration::from_secs(3);
+/// More split votes in a row than this are not chance.
+const SPLIT_VOTES_MAX: usize = 7;
 /// After this time, a faulty member redirects clients, and the proxy avoids it.
 pub(super) const STEERING: Duration = Duration::from_secs(5);
 
@@ -37,11 +43,35 @@ pub(super) struct Disturbance {
 pub(super) struct Liveness {
     size: usize,
     all: RefCell<Vec<Disturbance>>,
+    /// The first candidate of each term.
+    candidates: RefCell<BTreeMap<u64, usize>>,
+    /// The terms that have had a second candidate, and when it was first seen.
+    split_votes: RefCell<BTreeMap<u64, Instant>>,
 }
 
 impl Liveness {
     pub(super) fn new(size: usize) -> Self {
-        Self { size, all: RefCell::default() }
+        Self {
+            size,
+            all: RefCell::default(),
+            candidates: RefCell::default(),
+            split_votes: RefCell::default(),
+        }
+    }
+
+    pub(super) fn record_candidate(&self, term: u64, machine: usize) {
+        if *self.candidates.borrow_mut().entry(term).or_insert(machine) == machine {
+            return;
+        }
+        let mut split_votes = self.split_votes.borrow_mut();
+        split_votes.entry(term).or_insert_with(Instant::now);
+        let in_a_row = (0..=term).rev().take_while(|term| split_votes.contains_key(term)).count();
+        assert!(in_a_row <= SPLIT_VOTES_MAX, "every election ends in a split vote: term {term}");
+    }
+
+    /// Whether a split vote may have left the cluster without a leader at some point since `time`.
+    pub(super) fn has_split_vote_since(&self, time: Instant) -> bool {
+        self.split_votes.borrow().values().any(|at| time < *at + SPLIT_VOTE)
     }
 
     /// Records a fault while `effect` runs.
@@ -62,6 +92,7 @@ impl Liveness {
     /// Whether the cluster has had no excuse for any failure since `time`. A missing voter is none.
     pub(super) fn is_healthy_since(&self, time: Instant) -> bool {
         self.since(time).iter().all(|it| it.fault == Fault::AddVoter)
+            && !self.has_split_vote_since(time)
     }
 
     /// Whether every fault had ended by `time`, although the cluster may still be recovering.
@@ -107,6 +138,7 @@ impl Liveness {
         let changed = |it: &Disturbance| it.ended.filter(|_| faults.len() > 1).unwrap_or(it.began);
         machine < self.size
             && machine != victim
+            && !self.has_split_vote_since(time)
             && faults.iter().all(|it| it.machine == Some(victim) && changed(it) + delay <= time)
     }
 }

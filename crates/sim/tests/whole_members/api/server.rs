@@ -116,6 +116,8 @@ struct Run {
     waits_since: [Option<Instant>; THREADS.len()],
     /// The peers that raft believes to be connected.
     connected: BTreeSet<u64>,
+    /// The term and the leader that were last logged.
+    election: (u64, u64),
 }
 
 impl Host for Server {
@@ -151,6 +153,7 @@ impl Host for Server {
             is_restart,
             waits_since: Default::default(),
             connected: BTreeSet::new(),
+            election: (0, 0),
         })
     }
 
@@ -347,6 +350,7 @@ impl Server {
                 if next_step <= now {
                     next_step = now + STEP;
                     self.dial(run, peer);
+                    self.record_election(run);
                 }
                 let due = self.run_threads(run);
                 if machine.disk.has_crashed() {
@@ -382,6 +386,19 @@ impl Server {
             state.raft.send(Event::Down(*id));
         }
         run.connected = connected;
+    }
+
+    /// Logs each new term and leader, and tells the liveness checks about a campaign.
+    fn record_election(&self, run: &mut Run) {
+        let Some(node) = run.member.as_ref().map(|member| member.node()) else { return };
+        let term = node.term();
+        let leader = node.leader();
+        if std::mem::replace(&mut run.election, (term, leader)) != (term, leader) {
+            self.world.log(format_args!("m{} is in term {term}, led by {leader:x}", self.number));
+        }
+        if node.is_candidate() {
+            self.world.liveness.record_candidate(term, self.number);
+        }
     }
 
     /// Gives each thread a turn if it is due. Returns when the next turn is due.

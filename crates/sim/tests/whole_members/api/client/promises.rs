@@ -50,6 +50,9 @@ impl Client {
     pub(crate) fn is_steered_since(&self, time: Instant, is_redirectable: bool) -> bool {
         let world = &self.world;
         let Some(fault) = world.liveness.lasting(time, STEERING) else { return false };
+        if world.liveness.has_split_vote_since(time) {
+            return false;
+        }
         if self.is_proxied() {
             let has_choice = world.settings.proxy.is_some_and(|proxy| proxy.endpoints > 1);
             let is_absent = matches!(fault.fault, Fault::Kill | Fault::Freeze);
