@@ -29,22 +29,27 @@ use crate::shrink;
 
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test finds. After a change
 /// to the plan or the workloads, `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 15] = [
-    44_085_891,
-    65_837_137,
-    151_740_222,
-    187_129_069,
-    335_579_524,
-    349_219_600,
-    355_656_525,
-    368_076_522,
-    387_676_397,
-    565_500_602,
-    661_203_960,
-    711_165_108,
-    838_247_661,
-    897_096_285,
-    988_225_780,
+const FIXED_SEEDS: [u64; 20] = [
+    24_218_571,
+    96_936_983,
+    134_349_865,
+    265_564_394,
+    324_181_896,
+    324_836_750,
+    329_719_728,
+    449_885_358,
+    486_330_234,
+    554_821_717,
+    595_980_203,
+    673_998_466,
+    831_796_433,
+    837_351_855,
+    842_044_396,
+    873_797_548,
+    884_083_732,
+    897_072_361,
+    947_842_160,
+    957_865_191,
 ];
 /// The test that a child process runs.
 const TEST: &str = "api::simulated_clients_get_what_is_promised";

@@ -111,8 +111,7 @@ pub(super) struct Settings {
     pub(super) pool_delay: Duration,
     /// The percentage of values that need a memory permit.
     pub(super) large_values: u64,
-    /// If set, all faults hit this machine, and none is silent. Go clients that know all endpoints must then keep their
-    /// leases.
+    /// If set, all faults aim at this machine, and most clients have it as their first endpoint.
     pub(super) victim: Option<usize>,
     /// The kinds of faults that may occur.
     pub(super) faults: Vec<Fault>,
@@ -168,6 +167,8 @@ fn near_fault(workload: Workload, fault: Duration, rng: &mut Rng) -> Duration {
         }
         Workload::Watch if rng.chance(50) => below(rng, distance),
         _ if rng.chance(25) => below(rng, fault),
+        // Such a client logs in and connects while the fault lasts.
+        _ if rng.chance(25) => fault + below(rng, Duration::from_secs(8)),
         _ => fault - below(rng, distance),
     }
 }
@@ -183,7 +184,6 @@ pub(super) fn millis(rng: &mut Rng, choices: &[u64]) -> Duration {
 }
 
 fn settings(seed: u64, rng: &mut Rng) -> Settings {
-    let size = if rng.chance(82) { 3 } else { rng.pick(&[1, 1, 5]) };
     let tiny = Budgets {
         hard_limit: None,
         requests: rng.pick(&[100 << 10, 1 << 20]),
@@ -199,8 +199,17 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
         Focus::Locks,
         Focus::Rights,
     ]);
+    // A single member handles locks differently from a cluster.
+    let is_single = rng.chance(if focus == Focus::Locks { 25 } else { 6 });
+    let size = if is_single {
+        1
+    } else if rng.chance(5) {
+        5
+    } else {
+        3
+    };
     let auth = rng.pick(&[Auth::Off, Auth::Off, Auth::Later, Auth::On, Auth::On]);
-    let victim = (size > 1 && rng.chance(25)).then(|| rng.below(size));
+    let victim = (size > 1 && rng.chance(65)).then(|| rng.below(size));
     let proxy = rng.chance(if focus == Focus::Watches { 65 } else { 25 }).then(|| ProxySettings {
         share: rng.pick(&[40, 90]),
         endpoints: rng.pick(&[1, 2, size, size, size]).min(size),
@@ -220,7 +229,7 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
         pool_delay: millis(rng, &[0, 1, 5]),
         large_values: rng.pick(&[0, 0, 3, 30]),
         victim,
-        faults: fault_kinds(victim.is_some(), proxy.is_some(), rng),
+        faults: fault_kinds(victim.is_some() && rng.chance(40), proxy.is_some(), focus, rng),
         // Most promises about time hold only during a single fault.
         fault_count: rng.pick(&[1, 1, 1, 1, 1, 2, 3, 5, 8]),
         focus,
@@ -257,11 +266,13 @@ fn config(rng: &mut Rng) -> Config {
     }
 }
 
-fn fault_kinds(has_victim: bool, has_proxy: bool, rng: &mut Rng) -> Vec<Fault> {
+/// With `is_mild`, no fault is silent or hits several machines. If all faults hit one machine, Go clients with several
+/// endpoints must then keep their leases.
+fn fault_kinds(is_mild: bool, has_proxy: bool, focus: Focus, rng: &mut Rng) -> Vec<Fault> {
     use Fault::*;
     let mut kinds = vec![Kill, Stop, Stop, Stop, Isolate, Isolate, Isolate, Isolate, Exile, Exile];
     kinds.extend([SlowDisk, HangLog, HangApply, HangApply, ResetConnections, MoveLeader]);
-    if !has_victim {
+    if !is_mild {
         kinds.extend([PowerCut, CrashSoon, StopAll, Freeze, Freeze, Freeze, CutLink]);
         kinds.extend([StallConnections, AddVoter, Replace]);
         kinds.extend(if has_proxy {
@@ -270,6 +281,15 @@ fn fault_kinds(has_victim: bool, has_proxy: bool, rng: &mut Rng) -> Vec<Fault> {
             &[]
         });
     }
+    // Each subject has faults that matter most to it.
+    let relevant: &[Fault] = match focus {
+        Focus::Rights => &[HangApply],
+        Focus::Locks if is_mild => &[Kill, Isolate, HangApply],
+        Focus::Locks => &[Kill, Isolate, HangApply, Freeze],
+        Focus::Watches | Focus::Leases if has_proxy && !is_mild => &[Freeze, Isolate],
+        _ => &[],
+    };
+    kinds.extend(relevant.iter().cycle().take(16));
     (0..rng.pick(&[1, 2, 3, 8])).map(|_| rng.pick(&kinds)).collect()
 }
 
@@ -289,7 +309,7 @@ fn workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {
     let mut counts: Vec<(Workload, &[usize])> = vec![
         (Keys, in_focus(Focus::Calls, &[4, 7], in_focus(Focus::Watches, &[2, 3], &[1, 2]))),
         (Watch, in_focus(Focus::Watches, &[4, 8], &[0, 0, 1])),
-        (Lease, in_focus(Focus::Leases, &[5, 9], in_focus(Focus::Watches, &[0, 3], &[0, 0, 2]))),
+        (Lease, in_focus(Focus::Leases, &[5, 9], in_focus(Focus::Watches, &[0, 3, 3], &[0, 0, 2]))),
         (Lock, in_focus(Focus::Locks, &[5, 8], &[0, 0, 0, 3])),
         (Compact, in_focus(Focus::Watches, &[2, 6], &[0, 1, 3])),
         (Inspect, in_focus(Focus::Calls, &[2, 5], &[0, 0, 1])),

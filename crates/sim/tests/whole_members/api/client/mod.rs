@@ -128,7 +128,8 @@ impl Client {
 
     fn with_style(world: &Rc<World>, user: &'static str, style: Style, rng: &mut Rng) -> Rc<Self> {
         let size = world.machines.len();
-        let first = rng.below(size);
+        let any = rng.below(size);
+        let first = world.settings.victim.filter(|_| rng.chance(40)).unwrap_or(any);
         let count = rng.pick(&[1, 2, size, size]).min(size);
         let share = world.settings.proxy.map_or(0, |proxy| proxy.share);
         let endpoints = match style != Style::Json && rng.chance(share) {

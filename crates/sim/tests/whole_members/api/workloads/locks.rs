@@ -76,7 +76,11 @@ pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
         if world.is_over() || session.is_revoked() {
             break;
         }
-        match candidate.acquire(patience.map(|limit| below(rng, limit)), rng.chance(30)).await {
+        // A call that repeats a lost one shares its key with it, so its cancellation matters most.
+        let is_unlucky = rng.chance(if candidate.has_lost_call { 70 } else { 30 });
+        let limit = patience.map(|limit| below(rng, limit));
+        let limit = limit.filter(|_| !(is_unlucky && candidate.has_lost_call));
+        match candidate.acquire(limit, is_unlucky).await {
             Ok(won) => {
                 let hold = if rng.chance(15) { Duration::from_secs(12) } else { hold };
                 // What a fault has delayed takes effect when the fault ends.
@@ -86,7 +90,10 @@ pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
                 world.releasing.notify_waiters();
                 candidate.release(Some(&won)).await;
             }
-            Err(_) if rng.chance(50) => candidate.has_lost_call = true,
+            Err(_) if rng.chance(if candidate.has_lost_call { 20 } else { 60 }) => {
+                candidate.has_lost_call = true;
+                continue;
+            }
             Err(loss) => {
                 candidate.expect_cleanup(&loss).await;
                 candidate.has_lost_call = !world.is_healthy_since(loss.began);

@@ -41,6 +41,9 @@ struct Follower<'a> {
     /// When the client has sent the first progress request that is still unanswered.
     asked_at: Option<Instant>,
     is_stubborn: bool,
+    /// Whether the client also cancels a watcher that the server has canceled. Until it does, a member answers no progress
+    /// request on the stream, as in etcd. The proxy answers anyway.
+    confirms_cancellations: bool,
     /// When the client has repeated a compacted watch.
     repetitions: Vec<Instant>,
 }
@@ -95,6 +98,7 @@ impl<'a> Follower<'a> {
             stream,
             // Through the proxy, each repetition may reach another member.
             is_stubborn: watchers.len() == 1 && !client.is_proxied() && rng.chance(30),
+            confirms_cancellations: !client.is_proxied() || rng.chance(30),
             watchers,
             opened: Instant::now(),
             last_id: 0,
@@ -139,7 +143,9 @@ impl<'a> Follower<'a> {
         loop {
             if rng.chance(curiosity) {
                 self.request_progress();
-                sleep(below(rng, Duration::from_millis(300))).await;
+                if !world.is_over() {
+                    sleep(below(rng, Duration::from_millis(300))).await;
+                }
             }
             if !world.is_over() && rng.chance(slowness) {
                 sleep(below(rng, Duration::from_secs(5))).await;
@@ -177,10 +183,11 @@ impl<'a> Follower<'a> {
     fn request_progress(&mut self) {
         self.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         let history = self.client.world.history();
+        let applied_everywhere = history.revision_at(Instant::now() - PROMPT / 3);
         let has_settled = |created: Creation| created.at.elapsed() > PROMPT / 3;
         let is_current = |it: &Watcher| {
             it.created.is_some_and(has_settled)
-                && it.next <= history.revision()
+                && it.next <= applied_everywhere
                 && it.missing(&history).is_none()
         };
         if self.watchers.iter().all(is_current) {
@@ -330,10 +337,15 @@ impl<'a> Follower<'a> {
             assert!(!spins, "a client that repeats a compacted watch is not slowed down");
             self.watchers[at].next = compacted;
         }
-        if !self.is_half_closed {
-            self.replace(at);
+        if self.is_half_closed {
+            return false;
         }
-        !self.is_half_closed
+        if self.confirms_cancellations {
+            self.replace(at);
+        } else {
+            self.create(at);
+        }
+        true
     }
 
     /// The first revision whose compaction may cancel a watcher.
