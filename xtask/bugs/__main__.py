@@ -17,7 +17,7 @@ import subprocess
 import sys
 import time
 import tomllib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +48,8 @@ class Programs:
     server: Path
     # The program that has each test, the test's name with its modules, and the folder of its crate.
     tests: dict[str, tuple[str, str, Path]]
+    # The finders and seeds that have passed without a bug. Many bugs share a finder, which needs only one such run.
+    passed: set[tuple[str, int | None]] = field(default_factory=set)
 
 
 def with_bugs(bugs: list[dict[str, Any]]) -> dict[str, bytes]:
@@ -153,8 +155,9 @@ def find(programs: Programs, finder: str, bug: dict[str, Any], as_gate: bool) ->
         if output is None or (finder in SUITES and bug["says"] not in output):
             continue
         took = time.monotonic() - began
-        if failure(programs, finder, "", seed) is not None:
+        if (finder, seed) not in programs.passed and failure(programs, finder, "", seed) is not None:
             sys.exit(f"{finder} fails without a bug: see the logs in target/bugs")
+        programs.passed.add((finder, seed))
         return f"`{finder.split()[0]}`" + (f", seed {seed}" if seed else "") + f", {took:.0f} s"
     return None
 
@@ -182,7 +185,8 @@ def main() -> None:
         if not finders:
             continue
         found = {}
-        for finder in sorted(finders, key=lambda finder: finder in SEEDS_MAX):
+        # The fastest finders come first.
+        for finder in sorted(finders, key=lambda finder: (finder in SUITES, finder in SEEDS_MAX)):
             is_tried = not as_gate or is_in_gate(finder)
             found[finder] = find(programs, finder, bug, as_gate) if is_tried else None
             if as_gate and found[finder]:
