@@ -73,13 +73,13 @@ data cannot bootstrap a separate cluster.
 {{- $new := len $members -}}
 {{- if $old -}}
 {{- if ne (first $members) (first $found.members) -}}
-{{- printf "auth.peer.secureTransport, clusterDomain, nameOverride, fullnameOverride: the names and URLs of members cannot change. The first one is %s, and would become %s. \"TLS\" in the README of the chart says how to move to a new store." (first $found.members) (first $members) | fail -}}
+{{- printf "auth.peer.secureTransport, clusterDomain, nameOverride, fullnameOverride: the names and URLs of members cannot change. The first member is %s, and would become %s. To migrate to a new cluster, see \"TLS\" in the chart's README." (first $found.members) (first $members) | fail -}}
 {{- end -}}
 {{- if and (ne $old $new) (not $found.serves) -}}
-{{- printf "replicaCount: the volumes are those of a store with replicaCount=%d, and none of its members is ready. Use this number until all are ready. To begin with an empty store, run `helm uninstall`, and delete the volumes as \"Uninstall\" in the README of the chart says." $old | fail -}}
+{{- printf "replicaCount: the volumes belong to a cluster with replicaCount=%d, and none of its members is ready. Keep that value until all members are ready. To start with no data, run `helm uninstall` and delete the volumes. See \"Uninstall\" in the chart's README." $old | fail -}}
 {{- end -}}
 {{- if and (gt $new (add1 $old)) (eq (toString .Values.autoJoin) "false") -}}
-{{- printf "replicaCount: add one member after the other. The next number is %d. \"Scale\" in the README of the chart has the commands." (add1 $old) | fail -}}
+{{- printf "replicaCount: add one member at a time. The next number is %d. See \"Scale\" in the chart's README." (add1 $old) | fail -}}
 {{- end -}}
 {{/* Kubernetes before 1.37 restarts the pod with the highest ordinal first, even if another pod is not ready. */}}
 {{- $missing := "" -}}
@@ -87,10 +87,10 @@ data cannot bootstrap a separate cluster.
 {{- range $number, $ready := include "etched.restoring" . | empty | ternary $found.ready list -}}
 {{- $name := printf "%s-%d" $full $number -}}
 {{- if and $ready (ge $number $new) -}}
-{{- printf "replicaCount: %s is still a member. First remove it from the cluster with `etcdctl member remove`. \"Scale\" in the README of the chart has the commands." $name | fail -}}
+{{- printf "replicaCount: %s is still a member. First remove it from the cluster with `etcdctl member remove`. See \"Scale\" in the chart's README." $name | fail -}}
 {{- end -}}
 {{- if and $ready $missing (ne (int $.Values.upgradeUnready) (int $.Release.Revision)) -}}
-{{- printf "%s is not ready. An upgrade can restart %s before it, and the store could stop. Wait until all members are ready. If %s needs new values, read \"A member does not start\" in the README of the chart, and add --set upgradeUnready=%d." $missing $name $missing (int $.Release.Revision) | fail -}}
+{{- printf "%s is not ready. An upgrade could restart %s first, and the cluster could lose its quorum. Wait until all members are ready. If %s needs new values, see \"A member does not start\" in the chart's README, and add --set upgradeUnready=%d." $missing $name $missing (int $.Release.Revision) | fail -}}
 {{- end -}}
 {{- if not $ready }}{{ $missing = $name }}{{ end -}}
 {{- end -}}
@@ -103,12 +103,12 @@ data cannot bootstrap a separate cluster.
 {{- $own := index $.Values.auth $side -}}
 {{- range list "enableAuthentication" "existingSecret" "issuerRef" "useAutoTLS" -}}
 {{- if and (get $own .) (not $own.secureTransport) -}}
-{{- printf "auth.%s.%s: this value needs auth.%s.secureTransport=true. Without it, connections have no TLS." $side . $side | fail -}}
+{{- printf "auth.%s.%s: this value needs auth.%s.secureTransport=true. Otherwise, connections do not use TLS." $side . $side | fail -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
 {{- if and .Values.auth.peer.useAutoTLS (or .Values.auth.peer.existingSecret .Values.auth.peer.issuerRef) -}}
-{{- fail "auth.peer.useAutoTLS: the members make their own certificates. Remove existingSecret and issuerRef." -}}
+{{- fail "auth.peer.useAutoTLS: the members generate their own certificates. Remove existingSecret and issuerRef." -}}
 {{- end -}}
 {{- with .Values.backup -}}
 {{- if and .existingSecret (not .place) -}}
@@ -117,11 +117,11 @@ data cannot bootstrap a separate cluster.
 {{- end -}}
 {{- $tolerated := div (sub (int .Values.replicaCount) 1) 2 | max 1 -}}
 {{- if and .Values.pdb.create (gt (int .Values.pdb.maxUnavailable) (int $tolerated)) -}}
-{{- printf "pdb.maxUnavailable: with replicaCount=%d, the highest value is %d. With more members missing, the store would stop." (int .Values.replicaCount) $tolerated | fail -}}
+{{- printf "pdb.maxUnavailable: with replicaCount=%d, the highest value is %d. A higher value would allow the cluster to lose its quorum." (int .Values.replicaCount) $tolerated | fail -}}
 {{- end -}}
 {{- range .Values.extraEnvVars -}}
 {{- if and (has .name (list "ETCD_DATA_DIR" "ETCD_WAL_DIR")) .value (not (hasPrefix "/var/lib/etcd/" (printf "%s/" (clean (.value | default ""))))) -}}
-{{- printf "extraEnvVars: %s must be in /var/lib/etcd. Other folders are not on the volume." .name | fail -}}
+{{- printf "extraEnvVars: %s must be in /var/lib/etcd. Other directories are not on the persistent volume." .name | fail -}}
 {{- end -}}
 {{- end -}}
 {{- with .Values.serviceAccount -}}
@@ -130,6 +130,6 @@ data cannot bootstrap a separate cluster.
 {{- end -}}
 {{- end -}}
 {{- if and (not .Values.persistence.enabled) (gt (int .Values.replicaCount) 1) -}}
-{{- fail "persistence.enabled: without volumes, only replicaCount=1 works. In a cluster, a restarted pod without its data could not return." -}}
+{{- fail "persistence.enabled: without volumes, only replicaCount=1 works. In a cluster, a pod that restarts without its data cannot rejoin." -}}
 {{- end -}}
 {{- end -}}

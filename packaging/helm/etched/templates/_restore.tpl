@@ -41,39 +41,39 @@ ordinal.
 {{- /* An existing cluster may still have these values from an abandoned restore. A new cluster would start empty. */ -}}
 {{- $isNew := (include "etched.found" . | fromYaml).members | empty -}}
 {{- if and (not $restore.name) (or $restore.run (and $isNew (or $restore.snapshot $restore.place $restore.volume $moment))) -}}
-{{- fail "restore.name: a restore needs a name. \"Restore\" in the README of the chart has the commands." -}}
+{{- fail "restore.name: a restore needs a name. See \"Restore\" in the chart's README." -}}
 {{- end -}}
 {{- if $restore.name -}}
 {{- if not .Values.persistence.enabled -}}
 {{- fail "restore.name: a restore needs persistence.enabled=true." -}}
 {{- end -}}
 {{- if eq (.Values.initialClusterState | default "") "new" -}}
-{{- fail "initialClusterState: a restored store cannot have `new`. Members without data would make an empty store." -}}
+{{- fail "initialClusterState: a restored store cannot have `new`. Members without data would bootstrap an empty cluster." -}}
 {{- end -}}
 {{- range .Values.extraEnvVars -}}
 {{- if has .name (list "ETCD_DATA_DIR" "ETCD_WAL_DIR") -}}
-{{- printf "extraEnvVars: a restored store has a folder of its own. Remove %s." .name | fail -}}
+{{- printf "extraEnvVars: a restore chooses its own data directory. Remove %s." .name | fail -}}
 {{- end -}}
 {{- end -}}
 {{- range .Values.extraArgs -}}
 {{- if regexMatch "^--?wal-dir" . -}}
-{{- fail "extraArgs: a restored store has a folder of its own. Remove --wal-dir." -}}
+{{- fail "extraArgs: a restore chooses its own data directory. Remove --wal-dir." -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
 {{- if and $restore.run $restore.snapshot -}}
 {{- if not $restore.volume -}}
-{{- fail "restore.snapshot: this value needs restore.volume, which has the file." -}}
+{{- fail "restore.snapshot: this value needs restore.volume, the volume that contains the file." -}}
 {{- end -}}
 {{- if or $restore.place $moment -}}
-{{- fail "restore.snapshot: restore.place, restore.at and restore.revision are for a backup. Remove them, or the snapshot." -}}
+{{- fail "restore.snapshot: restore.place, restore.at and restore.revision apply only to a backup. Remove either these values or restore.snapshot." -}}
 {{- end -}}
 {{- else if $restore.run -}}
 {{- if not (or $restore.place .Values.backup.enabled .Values.backup.place) -}}
 {{- fail "restore.run: there is nothing to restore from. Set restore.snapshot or restore.place." -}}
 {{- end -}}
 {{- if and (hasPrefix "/" ($restore.place | default "")) (not $restore.volume) -}}
-{{- fail "restore.place: a folder needs restore.volume, which has it." -}}
+{{- fail "restore.place: a directory needs restore.volume, the volume that contains it." -}}
 {{- end -}}
 {{- if or (not $moment) (and $restore.at $restore.revision) -}}
 {{- fail "restore.run: set either restore.at or restore.revision, so that all members get the same data." -}}
@@ -88,7 +88,7 @@ ordinal.
 {{- if not $found.members -}}
 {{- else if include "etched.restoring" . -}}
 {{- if eq $name $found.restored -}}
-{{- printf "restore.name: the store already runs on the data of the restore %q. Another restore needs another name." $name | fail -}}
+{{- printf "restore.name: the cluster already uses the data from the restore %q. Another restore needs another name." $name | fail -}}
 {{- end -}}
 {{- if ne (len $found.members) (int .Values.replicaCount) -}}
 {{- printf "replicaCount: a restore cannot change this number. Use %d." (len $found.members) | fail -}}
@@ -97,7 +97,7 @@ ordinal.
 {{- range until (int .Values.replicaCount) -}}
 {{- $job := include "etched.restoreJob" (list $ .) -}}
 {{- if not (dig "status" "succeeded" 0 (lookup "batch/v1" "Job" $.Release.Namespace $job)) -}}
-{{- printf "restore.run: the Job %s has not succeeded. Wait for it, or read its log. \"Restore\" in the README of the chart says how to return to the old data." $job | fail -}}
+{{- printf "restore.run: the Job %s has not succeeded. Wait for it, or read its log. To return to the old data, see \"Restore\" in the chart's README." $job | fail -}}
 {{- end -}}
 {{- end -}}
 {{- else if ne $name $found.restored -}}
