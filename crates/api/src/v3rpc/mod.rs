@@ -71,7 +71,8 @@ pub fn serve(
     let credentials = credentials();
     let client = Client::new(&head, method, &request);
     let wants_leader = head.requires_leader;
-    let has_token = head.token().is_some();
+    let has_foreign_token =
+        method == Method::LeaseKeepAlive && api.member.is_token_ahead(&credentials);
     let response = move || match begun {
         Ok((encoding, deadline)) => {
             let compresses = encoding == Encoding::Gzip;
@@ -85,7 +86,7 @@ pub fn serve(
                 deadline,
                 guard: ending,
                 client,
-                has_token,
+                has_foreign_token,
             };
             let member = &call.api.member;
             // etcd accepts no clients before it is published, and the Go client abandons a watch after "no leader".

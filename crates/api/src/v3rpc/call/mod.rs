@@ -83,8 +83,8 @@ pub(super) struct Call {
     pub(super) deadline: Option<Deadline>,
     pub(super) guard: CallGuard,
     pub(super) client: Client,
-    /// Whether the client has logged in with a password.
-    pub(super) has_token: bool,
+    /// Whether this is a keep-alive stream whose token is newer than this member's state, and so came from another member.
+    pub(super) has_foreign_token: bool,
 }
 
 impl Call {

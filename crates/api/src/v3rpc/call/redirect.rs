@@ -37,8 +37,8 @@ use crate::state::Api;
 
 /// How long a rejection is delayed. The Go client gives up after 100 attempts, which together must outlast an election.
 const HOLD: Duration = Duration::from_millis(100);
-/// How long an unfit member delays the HTTP/2 handshakes that follow a GOAWAY. This exceeds the Go client's pause between
-/// two keep-alive streams, and is well below etcdctl's dial timeout.
+/// How long an unfit member delays an HTTP/2 handshake. This exceeds the Go client's pause between two keep-alive streams,
+/// and is well below etcdctl's dial timeout.
 const HANDSHAKE_DELAY: Duration = Duration::from_millis(750);
 
 /// The kind of client, which determines how it reacts to a rejection.
@@ -78,13 +78,15 @@ pub struct Redirects {
 }
 
 impl Redirects {
-    /// Delays a new connection to an unfit member that has just sent a client away (see [`on_failure`]), so that the
-    /// client's next keep-alive stream finds only other members ready.
+    /// Delays a new connection to an unfit member, so that connections to other members become ready first. Without the
+    /// feature gate, this happens only just after [`on_failure`] has sent a client away.
     pub async fn delay_handshake(api: &Api) {
         let lifecycle = &api.member.lifecycle;
         let follows_goaway =
             || api.last_goaway.lock().is_some_and(|at| at.elapsed() < HANDSHAKE_DELAY);
-        if lifecycle.phase().is_unfit() && follows_goaway() {
+        if lifecycle.phase().is_unfit()
+            && (api.member.config.has(Gate::RedirectClients) || follows_goaway())
+        {
             let _ = timeout(HANDSHAKE_DELAY, lifecycle.wait_for(|it| !it.is_unfit())).await;
         }
     }
@@ -168,7 +170,7 @@ pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
 /// The Go client authenticates before each stream. With two endpoints, authentication would always land on the other
 /// member, and the stream on this one. gRPC retries a refused stream without authenticating again, except for a
 /// keep-alive stream. A keep-alive stream reaches another member only while the client has no ready connection to this
-/// one. The connection is closed even without the feature gate, because the client's leases would otherwise expire.
+/// one. Without the feature gate, the connection is closed only if the token proves that the client has another endpoint.
 pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<Body>) {
     use Method::{LeaseKeepAlive, Observe, RangeStream, Watch};
     let member = &call.api.member;
@@ -177,10 +179,14 @@ pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<B
     if (is_stream || !is_go) && status.message() == Error::Redirect.status().1 {
         response.extensions_mut().insert(RefusedStream);
     }
+    let may_send_away = || {
+        call.has_foreign_token
+            || member.auth.is_enabled() && member.config.has(Gate::RedirectClients)
+    };
     if is_go
         && call.method == LeaseKeepAlive
-        && call.has_token
         && member.lifecycle.phase().is_unfit()
+        && may_send_away()
     {
         *call.api.last_goaway.lock() = Some(Instant::now());
         call.connection.redirects.close();

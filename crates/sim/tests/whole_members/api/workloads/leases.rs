@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_fuzz::Rng;
+use etched_member::state::gate::Gate;
 use etched_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::super::client::{APP, Client, Stream, Style, is, rpc};
 use super::super::history::{KEYS, SECRETS};
-use super::super::liveness::STEERING;
+use super::super::liveness::{Disturbance, STEERING};
 use super::super::machine::Machine;
 use super::super::plan::{Auth, Fault, below, millis};
 use super::super::world::{Task, World};
@@ -118,9 +119,15 @@ impl Keeper {
             .proxy
             .filter(|_| client.is_proxied())
             .map_or(client.endpoints.len(), |proxy| proxy.endpoints);
-        // While authentication is disabled, a member cannot tell that a client tries to log in before each stream.
-        let logs_in_without_token = world.settings.auth == Auth::Later && !client.is_proxied();
-        let has_choice = endpoints > 2 || endpoints == 2 && !logs_in_without_token;
+        // With two endpoints, each login can take the healthy member and each stream the other one.
+        let has_disk_fault =
+            world.liveness.since(self.granted_at).iter().any(Disturbance::is_of_disk);
+        let breaks_cycle = match world.settings.auth {
+            Auth::Off => true,
+            Auth::Later => false,
+            Auth::On => world.has(Gate::RedirectClients) || !has_disk_fault,
+        };
+        let has_choice = endpoints > 2 || endpoints == 2 && (breaks_cycle || client.is_proxied());
         let is_protected = world.liveness.has_one_victim_since(self.granted_at)
             && !self.renews_once
             && has_choice
