@@ -79,6 +79,8 @@ struct State {
     queue: VecDeque<Weak<dyn Job>>,
     handles: Vec<JoinHandle<()>>,
     threads: usize,
+    /// The threads that are waiting for a task, or have been woken and not run yet.
+    idle: usize,
     is_stopped: bool,
 }
 
@@ -127,7 +129,7 @@ impl Pool {
 
     fn push(self: &Arc<Self>, job: Weak<dyn Job>) -> io::Result<()> {
         let mut state = self.state.lock();
-        if !self.changed.notify_one() && state.threads < self.threads_max {
+        if state.idle <= state.queue.len() && state.threads < self.threads_max {
             let pool = Arc::clone(self);
             match thread::Builder::new().name(self.name.to_owned()).spawn(move || pool.serve()) {
                 Ok(handle) => {
@@ -139,6 +141,9 @@ impl Pool {
             }
         }
         state.queue.push_back(job);
+        // Unlock first. Otherwise the lock could be handed to a low-priority thread that is still waiting for a CPU.
+        drop(state);
+        self.changed.notify_one();
         Ok(())
     }
 
@@ -150,9 +155,12 @@ impl Pool {
         while !state.is_stopped {
             if let Some(job) = state.queue.pop_front() {
                 MutexGuard::unlocked(&mut state, move || job.upgrade().map(|job| job.run()));
-            } else if self.changed.wait_for(&mut state, IDLE_TIMEOUT).timed_out()
-                && state.queue.is_empty()
-            {
+                continue;
+            }
+            state.idle += 1;
+            let has_timed_out = self.changed.wait_for(&mut state, IDLE_TIMEOUT).timed_out();
+            state.idle -= 1;
+            if has_timed_out && state.queue.is_empty() {
                 break;
             }
         }
