@@ -7,7 +7,7 @@
 //! | a single one | also the clients that are steered away from that machine |
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -23,8 +23,6 @@ const FAILOVER: Duration = Duration::from_secs(5);
 /// A split vote delays a leader by at most this time: two election timeouts, and then a new election. Raft relies on chance
 /// to avoid split votes, so about one failover in a thousand has three in a row.
 const SPLIT_VOTE: Duration = Duration::from_secs(3);
-/// More split votes in a row than this are not chance.
-const SPLIT_VOTES_MAX: usize = 7;
 /// After this time, a faulty member redirects clients, and the proxy avoids it.
 pub(super) const STEERING: Duration = Duration::from_secs(5);
 
@@ -45,8 +43,10 @@ pub(super) struct Liveness {
     all: RefCell<Vec<Disturbance>>,
     /// The first candidate of each term.
     candidates: RefCell<BTreeMap<u64, usize>>,
-    /// The terms that have had a second candidate, and when it was first seen.
+    /// The terms in which a fault has led to two candidates and no winner, and when the second candidate was first seen.
     split_votes: RefCell<BTreeMap<u64, Instant>>,
+    /// The terms that have had a leader.
+    won: RefCell<BTreeSet<u64>>,
 }
 
 impl Liveness {
@@ -56,17 +56,26 @@ impl Liveness {
             all: RefCell::default(),
             candidates: RefCell::default(),
             split_votes: RefCell::default(),
+            won: RefCell::default(),
         }
     }
 
     pub(super) fn record_candidate(&self, term: u64, machine: usize) {
-        if *self.candidates.borrow_mut().entry(term).or_insert(machine) == machine {
-            return;
+        let first = *self.candidates.borrow_mut().entry(term).or_insert(machine);
+        let now = Instant::now();
+        if first != machine && !self.since(now).is_empty() && !self.won.borrow().contains(&term) {
+            self.split_votes.borrow_mut().entry(term).or_insert(now);
         }
-        let mut split_votes = self.split_votes.borrow_mut();
-        split_votes.entry(term).or_insert_with(Instant::now);
-        let in_a_row = (0..=term).rev().take_while(|term| split_votes.contains_key(term)).count();
-        assert!(in_a_row <= SPLIT_VOTES_MAX, "every election ends in a split vote: term {term}");
+    }
+
+    pub(super) fn record_winner(&self, term: u64) {
+        self.won.borrow_mut().insert(term);
+        self.split_votes.borrow_mut().remove(&term);
+    }
+
+    /// The numbers of elections with a winner, and of split votes.
+    pub(super) fn elections(&self) -> (usize, usize) {
+        (self.won.borrow().len(), self.split_votes.borrow().len())
     }
 
     /// Whether a split vote may have left the cluster without a leader at some point since `time`.
@@ -144,7 +153,7 @@ impl Liveness {
 }
 
 impl Disturbance {
-    fn is_of_disk(&self) -> bool {
+    pub(super) fn is_of_disk(&self) -> bool {
         matches!(self.fault, Fault::SlowDisk | Fault::HangLog | Fault::HangApply)
     }
 

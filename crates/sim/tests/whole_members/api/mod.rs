@@ -136,6 +136,9 @@ fn simulated_clients_get_what_is_promised() {
         }
     }
     println!("in {:?}: {all:?}", began.elapsed());
+    // A split vote excuses a late leader, so a fault that makes them common must fail here.
+    let count = |name| all.get(name).copied().unwrap_or_default();
+    assert!(count("split votes") <= 8 + count("elections") / 8, "too many split votes: {all:?}");
     if !fixed.is_empty() {
         check_enough_happens(&all);
     }

@@ -50,6 +50,9 @@ pub(super) fn run(Plan { settings, actions }: Plan) -> Outcome {
         };
         world.liveness.during(power_cut, restart_all(&world)).await;
         workloads::keys::read_everywhere(&world, &mut rng).await;
+        let (won, split) = world.liveness.elections();
+        world.count("elections", won);
+        world.count("split votes", split);
         world.outcome()
     };
     with_clock(|runtime| LocalSet::new().block_on(runtime, script))

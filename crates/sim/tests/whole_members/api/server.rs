@@ -388,7 +388,7 @@ impl Server {
         run.connected = connected;
     }
 
-    /// Logs each new term and leader, and tells the liveness checks about a campaign.
+    /// Logs each new term and leader, and tells the liveness checks about campaigns and their winners.
     fn record_election(&self, run: &mut Run) {
         let Some(node) = run.member.as_ref().map(|member| member.node()) else { return };
         let term = node.term();
@@ -398,6 +398,8 @@ impl Server {
         }
         if node.is_candidate() {
             self.world.liveness.record_candidate(term, self.number);
+        } else if node.is_leader() {
+            self.world.liveness.record_winner(term);
         }
     }
 
