@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.uber.org/zap"
 
 	. "etched.local/compat-tests/support/harness"
@@ -84,6 +85,20 @@ func TestAnOutageOfAllLinksEndsNoQuietWatch(t *testing.T) {
 	mixed := client(t, members[0])
 	staying := []clientv3.WatchChan{watch(client(t, members[0])), watch(mixed), watch(mixed, clientv3.WithProgressNotify())}
 	moving := watch(client(t, members[0]), clientv3.WithProgressNotify())
+	// A client that waits for a lock has a quiet watch on the holder's key.
+	mutex := func() *concurrency.Mutex {
+		session, err := concurrency.NewSession(client(t, members[0]), concurrency.WithTTL(600))
+		require.NoError(t, err)
+		return concurrency.NewMutex(session, "lock")
+	}
+	holder := mutex()
+	waiter := mutex()
+	require.NoError(t, holder.Lock(soon(t)))
+	watchers := func() float64 { return Metric(t, members[0], "etcd_debugging_mvcc_watcher_total") }
+	before := watchers()
+	locked := make(chan error, 1)
+	go func() { locked <- waiter.Lock(t.Context()) }()
+	Eventually(t, "a waiting lock", func() bool { return watchers() > before })
 	// A watch that resumed at its creation would now ask for a compacted revision.
 	for range 3 {
 		put(t, writer, "k", "v")
@@ -107,6 +122,10 @@ func TestAnOutageOfAllLinksEndsNoQuietWatch(t *testing.T) {
 	for _, events := range append(staying, moving) {
 		require.NotEmpty(t, nextResponse(t, events).Events)
 	}
+	require.Empty(t, locked, "the lock still has its holder")
+	require.NoError(t, holder.Unlock(soon(t)))
+	Eventually(t, "the next holder", func() bool { return len(locked) == 1 })
+	require.NoError(t, <-locked)
 }
 
 //test:timed

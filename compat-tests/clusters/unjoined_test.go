@@ -3,8 +3,10 @@ package clusters
 
 import (
 	"context"
+	"crypto/x509"
 	"io"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -148,6 +150,27 @@ func TestAMemberWithAWrongPeerCertificateHidesButServesHTTP2Requests(t *testing.
 	heldConnection(t, lost)
 }
 
+func TestMembersServeTheirDataWhenAllPeerCertificatesHaveExpired(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	peers := NewAuthority(t)
+	members := StartCluster(t, threeEtched, peerCertificate(t, peers)...).Members
+	put(t, client(t, members[0]), "k", "old")
+	for _, s := range members {
+		get(t, client(t, s), "k", "old")
+	}
+	for _, s := range members {
+		s.Stop(t)
+	}
+	expired := peers.SignChanged(t, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) })
+	for _, s := range members {
+		s.Launch(t, "--peer-cert-file="+expired.CertFile, "--peer-key-file="+expired.KeyFile)
+	}
+	for _, s := range members {
+		readLocally(t, s.Dial(t), "old")
+	}
+}
+
 func TestASurvivorIsVisibleOnlyWhileTheOthersAreDown(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
@@ -156,6 +179,7 @@ func TestASurvivorIsVisibleOnlyWhileTheOthersAreDown(t *testing.T) {
 	survivor := members[2]
 	survivorID := id(t, survivor)
 	put(t, client(t, survivor), "k", "old")
+	put(t, client(t, survivor), "large", strings.Repeat("x", 1<<20))
 	for _, s := range members {
 		s.Stop(t)
 	}
@@ -166,6 +190,15 @@ func TestASurvivorIsVisibleOnlyWhileTheOthersAreDown(t *testing.T) {
 	health, err := healthpb.NewHealthClient(survivor.Dial(t)).Check(soon(t), &healthpb.HealthCheckRequest{})
 	require.NoError(t, err)
 	require.Equal(t, healthpb.HealthCheckResponse_NOT_SERVING, health.Status)
+
+	// The snapshot is larger than the fixed flow control window, so it is still running when the member hides again.
+	slow, err := grpc.NewClient(survivor.Client, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(1<<16))
+	require.NoError(t, err)
+	defer slow.Close()
+	snapshot, err := pb.NewMaintenanceClient(slow).Snapshot(t.Context(), &pb.SnapshotRequest{})
+	require.NoError(t, err)
+	_, err = snapshot.Recv()
+	require.NoError(t, err)
 
 	all := clientOfAll(t, members)
 	balanced := balancedClient(t, members)
@@ -189,6 +222,10 @@ func TestASurvivorIsVisibleOnlyWhileTheOthersAreDown(t *testing.T) {
 	require.EqualValues(t, 2, counted.Kvs[0].Version)
 
 	held := heldConnection(t, survivor)
+	for err == nil {
+		_, err = snapshot.Recv()
+	}
+	require.ErrorIs(t, err, io.EOF, "the snapshot ends normally")
 	members[0].Kill()
 	members[1].Kill()
 	readLocally(t, held, "old")
