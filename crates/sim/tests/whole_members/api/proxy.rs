@@ -1,6 +1,7 @@
 //! The gRPC proxy, on a machine of its own. Pipes replace its sockets.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use etched_proxy::grpc::{KeepAlive, Settings, run_in_memory};
 use tokio::io::{DuplexStream, copy_bidirectional, duplex};
 use tokio::sync::Notify;
 use tokio::task::{LocalSet, spawn_local};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::machine::FIRST_CLIENT_PORT;
 use super::plan::ProxySettings;
@@ -21,6 +22,8 @@ use crate::pipe::{Port, Route};
 pub(super) const PROXY: usize = 9;
 /// The time from the end of the proxy's process to the next start.
 pub(super) const DOWNTIME: Duration = Duration::from_millis(300);
+/// The proxy has probed a new endpoint after this time.
+const FIRST_PROBE: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Proxy {
@@ -28,6 +31,15 @@ pub(super) struct Proxy {
     pub(super) killed: Notify,
     /// The highest revision of any Range through the proxy.
     pub(super) seen: Cell<i64>,
+    /// When each endpoint was first dialed.
+    learned_at: RefCell<BTreeMap<String, Instant>>,
+}
+
+impl Proxy {
+    /// Whether the proxy has known the health of all its endpoints since `time`. An automatic sync can add endpoints.
+    pub(super) fn has_probed_all_before(&self, time: Instant) -> bool {
+        self.learned_at.borrow().values().all(|at| *at + FIRST_PROBE <= time)
+    }
 }
 
 /// Runs the processes of the proxy, one after the other.
@@ -53,6 +65,7 @@ pub(super) async fn live(world: Rc<World>) {
 
 /// The proxy needs a stream that is `Send`, so a task copies between that stream and a pipe.
 fn dial(world: &World, address: &str, latency: Duration) -> io::Result<DuplexStream> {
+    world.proxy.learned_at.borrow_mut().entry(address.to_owned()).or_insert_with(Instant::now);
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<usize>().ok());
     let machine = &world.machines[port.expect("an endpoint has a port") - FIRST_CLIENT_PORT];
     let socket = machine.port.connect(Route { latency, buffer_bytes: 1 << 20 });

@@ -56,7 +56,9 @@ impl Client {
         if self.is_proxied() {
             let has_choice = world.settings.proxy.is_some_and(|proxy| proxy.endpoints > 1);
             let is_absent = matches!(fault.fault, Fault::Kill | Fault::Freeze);
-            return has_choice && (is_absent || fault.makes_unfit());
+            return has_choice
+                && world.proxy.has_probed_all_before(time)
+                && (is_absent || fault.makes_unfit());
         }
         let is_hidden = fault.fault == Fault::Exile && world.has(Gate::HideUnjoinedMember);
         let is_redirected =
