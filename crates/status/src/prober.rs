@@ -137,7 +137,7 @@ impl Prober {
                 true => {
                     "the login has not completed. It needs a quorum; a client certificate does not"
                 }
-                false => "the cluster demands a login. Give --user, or --cert and --key",
+                false => "the cluster requires authentication. Specify --user, or --cert and --key",
             };
             self.update(|probe| probe.login_error = Some(reason.to_owned()));
             tokio::select! {

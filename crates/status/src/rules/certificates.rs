@@ -63,7 +63,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
             findings.push(
                 Finding::for_member("certificate-refused", Warning, member, &predicate)
                     .evidence("It still uses the former contents.")
-                    .advise("The log on its machine says why. Correct the file before the member restarts.", facts.log_command(Some(member))),
+                    .advise("The member's log gives the reason. Correct the file before the member restarts.", facts.log_command(Some(member))),
             );
         }
         let older = || {
@@ -140,7 +140,7 @@ fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<F
                 &format!("has an older {port} certificate than {}", names(&renewed)),
             )
             .evidence(format!(
-                "It lasts until {}, and the newest until {}.",
+                "The certificate is valid until {}; the newest one is valid until {}.",
                 date(own),
                 date(newest)
             ))
@@ -161,7 +161,7 @@ fn other_authorities(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
         .find(|one| 2 * others().filter(|it| it == one).count() > facts.cluster.members.len())?;
     let describe = |all: &[Certificate<'_>], except: &[Certificate<'_>]| {
         let first = all.iter().find(|it| !except.contains(it))?;
-        Some(format!("\"{}\", which lasts until {}.", printable(first.name), date(first.expiry)))
+        Some(format!("\"{}\", which is valid until {}.", printable(first.name), date(first.expiry)))
     };
     let lacks = describe(&usual, &own).map(|ca| format!("It lacks {ca}"));
     let evidence = lacks.or_else(|| Some(format!("It also trusts {}", describe(&own, &usual)?)))?;
@@ -170,7 +170,7 @@ fn other_authorities(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
             "renewal-missing",
             Warning,
             member,
-            "trusts other CAs than most members",
+            "trusts different CAs than most members",
         )
         .evidence(evidence)
         .advise(

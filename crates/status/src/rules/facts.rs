@@ -56,7 +56,7 @@ impl<'c> Facts<'c> {
                 LinkFault::Refused => "is refused at the peer port of",
                 LinkFault::Tls => "fails in the TLS handshake with",
                 LinkFault::OtherCluster => "finds another cluster ID at the peer URL of",
-                LinkFault::Version => "has a version that is incompatible with that of",
+                LinkFault::Version => "has a version that is incompatible with the version of",
                 LinkFault::Disconnected => "has no connection to",
                 LinkFault::Silent => "gets no messages from",
             };

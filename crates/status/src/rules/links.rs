@@ -58,17 +58,18 @@ fn rejection(fault: LinkFault) -> Option<(&'static str, &'static str)> {
     Some(match fault {
         LinkFault::Tls => (
             "peer-certificate",
-            "Install the current peer certificate and CAs on its machine, and check that it listens with the scheme of its \
-             peer URL. Its log there says what is refused.",
+            "Install the current peer certificate and CAs on the member's machine, and check that the member listens \
+             with the scheme of its peer URL. Its log shows what was rejected.",
         ),
         LinkFault::OtherCluster => (
             "cluster-id-mismatch",
             "A new cluster gets its ID from --initial-cluster and --initial-cluster-token, so compare these on all members. \
-             If they are equal, check whether that server has the data directory of another cluster, or has taken the address.",
+             If they are equal, check whether that server has the data directory of another cluster, or has taken over the address.",
         ),
         LinkFault::Version => (
             "version-incompatible",
-            "Run a release on its machine that supports the version of the cluster. Its log has both versions.",
+            "Install a release that supports the cluster version on the member's machine. The member's log shows both \
+             versions.",
         ),
         LinkFault::Refused | LinkFault::Disconnected | LinkFault::Silent => return None,
     })
@@ -91,7 +92,7 @@ fn explain(
         true if member.probe.has_leader() == Some(true) => {
             "It reports that its leader does not respond.".to_owned()
         }
-        true => "It knows no leader, but another member does.".to_owned(),
+        true => "This member sees no leader, but another member does.".to_owned(),
         false => sentences(faults.into_iter().map(|(_, text)| text)),
     };
     finding.evidence(evidence).advise(advice, facts.log_command(Some(member)))

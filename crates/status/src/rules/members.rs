@@ -30,28 +30,31 @@ fn fault(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Finding
         State::CutOff => links::cut_off(facts, member),
         State::Down | State::Hangs | State::NotStarted if links::is_rejected(facts, member) => links::cut_off(facts, member),
         State::Down | State::Hangs | State::NotStarted => absent(facts, member, state),
-        State::Slow => speed::slow_member(member, format!("The other members hear it. {}", member.probe.silence())),
+        State::Slow => speed::slow_member(member, format!("The other members receive its messages. {}", member.probe.silence())),
         State::Silent => Finding::for_member("client-port-silent", Warning, member, "takes part in the cluster, but does not answer at its client URL")
-            .evidence(format!("The other members hear it. {}", member.probe.silence()))
+            .evidence(format!("The other members receive its messages. {}", member.probe.silence()))
             .advise(
-                "After a start, a member is silent until it has caught up, so wait, and stop no other member. If this stays, \
-                 read its log, and check its limit of open files and any proxy before that URL.",
+                "After it starts, a member does not answer clients until it has caught up, so wait, and do not stop \
+                 any other member. If this persists, read the member's log, and check its open file limit and any \
+                 proxy in front of that URL.",
                 facts.wait_command(),
             ),
         State::Stalled => stalled(facts, member),
         State::CatchingUp => catching_up(facts, member),
         State::Waiting(reason) => waiting(facts, member, reason),
         State::Repairing => critical("member-repairing", "is under repair")
-            .evidence("It has asked another member for its store or for a new id.")
-            .advise("Leave it running, and stop no other member. If this stays, its log says what it waits for.", facts.wait_command()),
+            .evidence("The member has asked another member for a copy of the database or for a new member ID.")
+            .advise("Leave the member running, and do not stop any other member. If this persists, its log shows what \
+                it is waiting for.", facts.wait_command()),
         State::DiskHangs => critical("disk-hangs", "has a disk that hangs")
-            .evidence(format!("A write of its log has waited for {:.0} s.", member.probe.write_pending_seconds()))
-            .advise("Check the volume on its machine. The member goes on when the disk does; a restart does not help.", on_machine(member, DISK_LOAD)),
+            .evidence(format!("A WAL write has been pending for {:.0} s.", member.probe.write_pending_seconds()))
+            .advise("Check the volume on the member's machine. The member resumes when the disk recovers; a restart does not help.", on_machine(member, DISK_LOAD)),
         State::TlsFails => critical("client-certificate", "fails in the TLS handshake with this client")
             .evidence(member.probe.silence())
             .advise(
-                "Another member accepts the same settings. If this URL leads to the member from here, install the current \
-                 certificate and CAs on its machine; with etchedutl cluster, run its install.sh again. Its log names what it refuses.",
+                "Another member accepts the same TLS settings. If this URL reaches the member from here, install the \
+                 current certificate and CAs on its machine; with etchedutl cluster, run its install.sh again. The \
+                 member's log shows what it rejects.",
                 facts.log_command(Some(member)),
             ),
     })
@@ -124,7 +127,7 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
         None if member.probe.phase().0 == "impaired" => {
             "Its metrics say that it does not serve.".to_owned()
         }
-        None => "Entries wait, and it applies none.".to_owned(),
+        None => "Entries are pending, but the member is not applying them.".to_owned(),
     };
     let (phase, reason) = member.probe.phase();
     if reason == "defragmenting" || member.probe.value("etcd_disk_defrag_inflight") == Some(1.0) {
@@ -134,8 +137,8 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
             member,
             "defragments its store",
         )
-        .evidence("Its metrics say so, and it completes no requests meanwhile.")
-        .advise("Wait, and stop no other member.", facts.wait_command());
+        .evidence("Its metrics report a defragmentation, during which it completes no requests.")
+        .advise("Wait, and do not stop any other member.", facts.wait_command());
     }
     // etched reports a stalled WAL, and keeps responding to heartbeats during the stall. etcd does neither.
     if member.probe.is_etched()
@@ -156,27 +159,30 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
         [reads].into_iter().chain(reason).chain(links.into_iter().map(|(_, text)| text)),
     ))
     .advise(
-        "The cause cannot be seen from here. Read its log, check its disk, and check that large packets also pass between it \
-         and the leader (MTU).",
+        "The cause cannot be seen from here. Read the member's log, check its disk, and check that large packets can \
+         pass between the member and the leader (MTU).",
         facts.log_command(Some(member)),
     )
 }
 
 fn catching_up(facts: &Facts<'_>, member: &Member) -> Finding {
     let evidence = match facts.cluster.lag(member) {
-        _ if gets_snapshot(facts.cluster, member) => "The leader sends it a snapshot.".to_owned(),
+        _ if gets_snapshot(facts.cluster, member) => {
+            "The leader is sending it a snapshot.".to_owned()
+        }
         Some(lag) if lag > 0 => format!("It is {lag} entries behind."),
-        _ if member.responds() => "Its metrics say that it catches up.".to_owned(),
+        _ if member.responds() => "Its metrics show that it is catching up.".to_owned(),
         _ => format!("The other members are connected to it. {}", member.probe.silence()),
     };
     Finding::for_member("member-catching-up", Warning, member, "takes part in the cluster, but does not serve yet")
         .evidence(evidence)
-        .advise("Wait, and stop no other member. If this stays, check its disk, and whether its client URL can be reached from here.", facts.wait_command())
+        .advise("Wait, and do not stop any other member. If this persists, check the member's disk, and whether its \
+            client URL is reachable from here.", facts.wait_command())
 }
 
 fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
     let evidence = format!(
-        "It has closed its client port, and gives the other members the reason {}.",
+        "The member has closed its client port, and reports the reason {} to the other members.",
         printable(reason)
     );
     let finding =
@@ -184,7 +190,7 @@ fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
     let (predicate, first) = match reason {
         "full_disk" => {
             return finding("disk-full", "waits for space on its disk").advise(
-                "Free or enlarge the volume on its machine. The member then returns by itself.",
+                "Free up space or enlarge the volume on the member's machine. The member then rejoins automatically.",
                 on_machine(member, "df -h"),
             );
         }
@@ -215,12 +221,14 @@ fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
     let finding = finding("member-waiting", predicate);
     if facts.commits() != Some(true) || reason != "older_copy" {
         return finding.advise(
-            format!("{first} The log on its machine has the steps."),
+            format!("{first} The member's log lists the steps."),
             facts.log_command(Some(member)),
         );
     }
     finding.advise(
-        format!("{first} Otherwise replace it, which discards its data. This command removes it for good. Then add it again, and start it with an empty directory and --initial-cluster-state existing."),
+        format!("{first} Otherwise replace the member, which discards its data. This command removes the member \
+            permanently. Then add it again, and start it with an empty data directory and --initial-cluster-state \
+            existing."),
         facts.at_cluster(None, &format!("etcdctl member remove {:x}", member.id())),
     )
 }

@@ -56,7 +56,9 @@ pub(super) fn findings(members: &[&Member], leader: Option<u64>) -> Vec<Finding>
         return vec![slow_link(leader, evidence)];
     }
     let doubt = match followers.len() {
-        1 => " No other link has counts, so the fault can also be on the leader's machine.",
+        1 => {
+            " No other link has packet statistics, so the fault can also be on the leader's machine."
+        }
         _ => "",
     };
     let other_end = format!("the leader {}", leader.name());

@@ -30,7 +30,7 @@ pub(super) fn outages(facts: &Facts<'_>) -> Vec<Finding> {
 fn describe(probe: &Probe) -> String {
     let Some(state) = probe.positive("etched_member_state").next() else { return probe.silence() };
     let state = printable(&format!("{} {}", state.label("state"), state.label("reason")));
-    format!("{} has given only metrics, with the state \"{}\".", probe.url, state.trim())
+    format!("{} returned only metrics, which report the state \"{}\".", probe.url, state.trim())
 }
 
 fn no_response(facts: &Facts<'_>) -> Finding {
@@ -44,7 +44,7 @@ fn no_response(facts: &Facts<'_>) -> Finding {
         );
     }
     finding.advise(
-        "Check --endpoints, and name all members there. A member that has stopped or waits, or has no open files left, says why in the log on its machine.",
+        "Check --endpoints, and list all members in it. If a member has stopped, is waiting or has run out of file descriptors, its log gives the reason.",
         facts.log_command(None),
     )
 }
@@ -55,7 +55,7 @@ fn no_quorum(facts: &Facts<'_>) -> Finding {
     let out = facts.voters(State::is_out);
     let left = voters - out.len();
     let summary = format!(
-        "The quorum is lost: {left} of {voters} voting members can work, and it takes {quorum}."
+        "The quorum is lost: {left} of {voters} voting members can work, but a quorum requires {quorum}."
     );
     // Seen from the smaller side of a partition, the larger side is silent.
     let is_silent = |it: &&&Member| !it.responds() && it.probe.failure != Some(Failure::Refused);
@@ -66,8 +66,9 @@ fn no_quorum(facts: &Facts<'_>) -> Finding {
         false => "",
     };
     let advice = format!(
-        "Bring back {} of {}, as their findings say.{partition} No member can be removed or added until then. If that is not possible, \
-         stop all members, first those without data, and give their data directories to etchedutl recover.",
+        "Bring back {} of {}, as described in their findings.{partition} No member can be removed or added until \
+         then. If that is not possible, stop all members, beginning with those that have no data, and run etchedutl \
+         recover on their data directories.",
         quorum - left,
         names(&out)
     );
@@ -86,8 +87,9 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
         let asked = format!("No leader is known to {}.", names(&leaderless));
         let finding = Finding::new("no-leader", Critical, "No member that answers has a leader.");
         return Some(finding.evidence(sentences([asked].into_iter().chain(links))).advise(
-            "An election takes a few seconds. If this stays, check that the members run, the network between their peer URLs, \
-             and their disks. If the table lacks a member, name all members in --endpoints.",
+            "An election takes a few seconds. If this persists, check that the members are running, and check their \
+             disks and the network between their peer URLs. If a member is missing from the table, list all members \
+             in --endpoints.",
             facts.wait_command(),
         ));
     }
@@ -99,7 +101,7 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
             "The cluster has a leader, but completes no requests.",
         )
         .evidence(format!(
-            "Writes or linearizable reads wait at {}.",
+            "Writes or linearizable reads are stalled on {}.",
             names(&facts.voters(|it| !it.is_out()))
         ))
         .advise(
@@ -165,10 +167,10 @@ fn different_lists(facts: &Facts<'_>) -> Option<Finding> {
         Finding::new("member-lists-differ", Critical, "The members have different lists of members, so they may count different quorums. This report uses one of the lists.")
             .evidence(sentences(evidence))
             .advise(
-                "Before you follow any other finding, save a snapshot and decide which list is right. Replace each member \
-                 with a wrong list, one at a time: remove it and add it again through a member with the right list, and start \
-                 it with an empty directory. A replay of the log with another --max-learners can cause this, so give it the \
-                 value with which the cluster grew.",
+                "Before you follow any other finding, save a snapshot and decide which list is right. Replace each \
+                 member with a wrong list, one at a time: remove it and add it again through a member with the right \
+                 list, and start it with an empty directory. Replaying the WAL with a different --max-learners can \
+                 cause this, so set that flag to the value that was used when the members were added.",
                 facts.at_cluster(None, LIST_MEMBERS),
             )
     })
@@ -224,7 +226,7 @@ pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
             )
             .evidence("It has no vote, and refuses most calls.")
             .advise(
-                "Promote it if it is meant to vote. With users, send this to the leader.",
+                "Promote the learner if it is meant to vote. If authentication is enabled, send this command to the leader.",
                 facts.at_cluster(
                     facts.leader(),
                     &format!("etcdctl member promote {:x}", learner.id()),

@@ -26,7 +26,7 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
             member.filter(has_status).or_else(|| facts.cluster.members.iter().find(has_status))?;
         let finding = match &*alarm {
             "NOSPACE" => {
-                let finding = Finding::new("alarm-nospace", Critical, format!("{head}: the cluster takes no new data."));
+                let finding = Finding::new("alarm-nospace", Critical, format!("{head}: the cluster accepts no new data."));
                 no_space(facts, finding, member.unwrap_or(witness), witness)
             }
             _ => Finding::new("alarm-corrupt", Critical, format!("{head}: the cluster refuses writes, and reads can return wrong data."))
@@ -134,11 +134,11 @@ fn no_compaction(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
         Finding::new(
             "no-compaction",
             severity,
-            "The history was not compacted within the last day, and grows with each write.",
+            "The history has not been compacted in the last day, and grows with each write.",
         )
         .evidence(format!("Revisions kept: {kept}. Keys: {keys}. {}", usage(probe)))
         .advise(
-            format!("{advice} The members then discard the revisions that are older."),
+            format!("{advice} The members then discard older revisions."),
             facts.at_all_members(member, "etcdctl endpoint status -w table"),
         )
     })

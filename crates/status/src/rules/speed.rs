@@ -65,8 +65,8 @@ fn slow_disk(member: &Member) -> Option<Finding> {
     let seconds = member.probe.sync_seconds().filter(|seconds| *seconds > SLOW_SYNC_SECONDS)?;
     Some(
         Finding::for_member("disk-slow", Warning, member, "has a slow disk")
-            .evidence(format!("A sync of its log takes {}. A good disk needs less than 10 ms.", millis(seconds)))
-            .advise("On its machine, stop other programs that use this disk, or move the log to a faster one (--wal-dir).", on_machine(member, DISK_LOAD)),
+            .evidence(format!("A WAL fsync takes {}. A good disk needs less than 10 ms.", millis(seconds)))
+            .advise("On the member's machine, stop other programs that use this disk, or move the WAL to a faster disk (--wal-dir).", on_machine(member, DISK_LOAD)),
     )
 }
 
@@ -98,7 +98,7 @@ fn describe(probe: &Probe, pauses: &[Duration]) -> String {
 fn starved(member: &Member) -> Option<Finding> {
     let pauses = pauses(&member.probe, &member.probe.local, LOCAL_PAUSE)?;
     let disk = if member.probe.is_etched() { "" } else { " On etcd, a slow disk can cause this." };
-    Some(slow_member(member, format!("Calls that need no other member {pauses}.{disk}")))
+    Some(slow_member(member, format!("Requests that involve no other member {pauses}.{disk}")))
 }
 
 /// etched measures its own timer delay, which reveals CPU starvation even if all calls are uniformly slow or none
@@ -215,7 +215,8 @@ fn flood(facts: &Facts<'_>, member: &Member, is_explained: bool) -> Option<Findi
     let method = methods
         .max_by_key(|it| probe.growth("grpc_server_started_total", ("grpc_method", it)) as u64);
     let method = method.map(|name| format!(" The most frequent call is {}.", printable(name)));
-    let evidence = format!("It is {requests:.0} requests and {} a second.", size(bytes as u64));
+    let evidence =
+        format!("The load is {requests:.0} requests and {} per second.", size(bytes as u64));
     Some(
         Finding::for_member("client-flood", severity, member, &format!("has a heavy load from {who}"))
             .evidence([Some(evidence), method, harm].into_iter().flatten().collect::<String>())

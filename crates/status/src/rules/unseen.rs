@@ -13,9 +13,9 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
     if !cluster.is_listed {
         let login = cluster.probes.iter().find_map(|probe| probe.login_error.as_deref());
         let reason = match cluster.probes.iter().any(Probe::is_proxy) {
-            true => "a gRPC proxy hides them. Give the URL of a member in --endpoints",
+            true => "a gRPC proxy hides them. Specify the URL of a member in --endpoints",
             false => login.unwrap_or(
-                "no voting member has listed them. Give the URL of a voter in --endpoints",
+                "no voting member has listed them. Specify the URL of a voter in --endpoints",
             ),
         };
         essential.insert(0, format!("The names and URLs of the members: {reason}."));
@@ -32,8 +32,8 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
     let optional = [
         optional(
             |it| !it.is_etched(),
-            "The free space, peer certificates and single clients",
-            "etcd does not tell them",
+            "The free space, peer certificates and per-client statistics",
+            "etcd does not report them",
         ),
         optional(
             |it| !it.is_etched(),
@@ -76,10 +76,10 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
     let probe = &member.probe;
     if state == State::Unseen {
         let is_heard = facts.cluster.witnesses(member.id()).any(|it| it.probe.hears(member.id()));
-        let heard = if is_heard { " The other members hear it." } else { "" };
+        let heard = if is_heard { " The other members receive its messages." } else { "" };
         Some(format!(
-            "Whether {name} serves. {}{heard} If it has another address from here, add that to --endpoints. Otherwise check \
-             its --listen-client-urls and --advertise-client-urls.",
+            "Whether {name} is serving. {}{heard} If the member is reachable from here at a different address, add \
+             that address to --endpoints. Otherwise check its --listen-client-urls and --advertise-client-urls.",
             probe.silence()
         ))
     } else if !member.responds() {
@@ -97,7 +97,7 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
     } else if probe.scrape().is_none() && !probe.is_proxy() && !serves_only_grpc(member, state) {
         let reason = probe.scrape_error.as_deref().unwrap_or("no response in time");
         Some(format!(
-            "The disk, links and certificates of {name}: {} has given no metrics ({reason}). If it has \
+            "The disk, links and certificates of {name}: {} returned no metrics ({reason}). If the member uses \
              --listen-client-http-urls, add that URL, or one of its --listen-metrics-urls, to --endpoints.",
             probe.url
         ))

@@ -49,7 +49,7 @@ fn clocks(facts: &Facts<'_>) -> Vec<Finding> {
         let seconds = clock.middle() - usual.middle();
         let direction = if seconds > 0.0 { "ahead of" } else { "behind" };
         Finding::for_member("clock-drift", Warning, member, "has a clock that differs from the others")
-            .evidence(format!("It is about {:.0} s {direction} that of {}.", seconds.abs(), reference.name()))
+            .evidence(format!("Its clock is about {:.0} s {direction} the clock of {}.", seconds.abs(), reference.name()))
             .advise(
                 "Check the time synchronization on both machines. Certificates and signed tokens depend on the clock.",
                 on_machine(member, "timedatectl"),
@@ -129,7 +129,8 @@ fn open_files(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     };
     (open >= usable * OPEN_FILES_SHARE_MAX).then(|| {
         Finding::for_member("open-files-low", Warning, member, "is near its limit of open files")
-            .evidence(format!("It has {open} open, and its limit is {limit}. From about {usable:.0}, it accepts no new clients."))
+            .evidence(format!("The member has {open} open files, and its limit is {limit}. At about {usable:.0}, it \
+                stops accepting new clients."))
             .advise(
                 "Raise the limit (LimitNOFILE in a systemd unit), or stop the client that holds too many connections.",
                 facts.log_command(Some(member)),
@@ -165,7 +166,7 @@ fn refused_requests(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
             "During this check, {refused} ended with the code {REFUSED_FOR_A_LIMIT}."
         ))
         .advise(
-            "The error at the client names the limit, such as the size or the number of requests.",
+            "The error returned to the client names the limit, such as the size or the number of requests.",
             facts.log_command(Some(member)),
         )
     })
@@ -182,7 +183,7 @@ fn slow_watchers(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
         Finding::for_member("watchers-behind", Note, member, "has watchers that are behind")
             .evidence(format!("Their number has stayed at {count} or more.{}", client.unwrap_or_default()))
             .advise(
-                "If this stays, a client reads its events too slowly, and a compaction will cancel its watches.",
+                "If this persists, a client is reading its events too slowly, and a compaction will cancel its watches.",
                 facts.at_cluster(Some(member), "etchedutl console"),
             )
     })
@@ -195,7 +196,7 @@ fn setting(facts: &Facts<'_>, member: &Member, name: &str) -> Option<Finding> {
     let finding = match name {
         "initial-cluster" => Finding::for_member("setting-ignored", Note, member, "is a cluster of its own")
             .evidence("Its --initial-cluster names several members, but its data directory was created for one."),
-        "initial-advertise-peer-urls" => Finding::for_member("setting-ignored", Note, member, "is known by other peer URLs than it advertises")
+        "initial-advertise-peer-urls" => Finding::for_member("setting-ignored", Note, member, "advertises peer URLs that differ from the stored ones")
             .evidence("The other members use the stored peer URLs, not its --initial-advertise-peer-urls."),
         "unsafe-no-fsync" => Finding::for_member("fsync-disabled", Note, member, "can lose acknowledged writes in a power failure")
             .evidence("It runs with --unsafe-no-fsync."),
