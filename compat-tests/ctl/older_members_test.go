@@ -90,7 +90,7 @@ func TestALogWhoseLastSnapshotIsOfEtcd34IsTakenOver(t *testing.T) {
 		if output, err := exec.Command("sh", "-c", `mv "$0"/member/snap/*.snap "$1"`, data, aside).CombinedOutput(); err != nil {
 			t.Fatalf("%v\n%s", err, output)
 		}
-		leftAlone(t, data, "its last snapshot is of etcd 3.4", "--snapshot-count=10")
+		leftAlone(t, data, "its last snapshot was written by etcd 3.4", "--snapshot-count=10")
 		if output, err := exec.Command("sh", "-c", `mv "$1"/*.snap "$0"/member/snap`, data, aside).CombinedOutput(); err != nil {
 			t.Fatalf("%v\n%s", err, output)
 		}

@@ -43,7 +43,7 @@ func TestAMemberWhoseDatabaseIsNotWhereItsLogIsCanBeTakenOverOnceEtcdHasCaughtUp
 			require.NoError(t, lay(filepath.Join(late.DataDir, "member", "snap"), harness.Database(t, first), status.RaftAppliedIndex))
 			late.Kind = harness.Etched
 			said := late.Refused(t)
-			if !strings.Contains(said, "start etcd once more, beside the other members, until it has caught up") {
+			if !strings.Contains(said, "start etcd once more, with the other members running, until it has caught up") {
 				t.Errorf("it does not say what helps:\n%s", said)
 			}
 			late.Kind = harness.Etcd

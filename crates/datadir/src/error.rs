@@ -23,7 +23,7 @@ pub enum StartError {
     #[error(transparent)]
     Consensus(#[from] etched_consensus::Error),
     /// The keys cannot be loaded.
-    #[error("the store does not read: {0}")]
+    #[error("cannot read the database: {0}")]
     Store(#[from] etched_mvcc::Error),
     /// The leases cannot be loaded.
     #[error(transparent)]
@@ -44,7 +44,7 @@ pub enum StartError {
         key: String,
     },
     /// The WAL metadata cannot be decoded.
-    #[error("the write-ahead log in {} has metadata that does not decode: {reason}", dir.display())]
+    #[error("cannot decode the metadata of the write-ahead log in {}: {reason}", dir.display())]
     BadMetadata {
         /// The log's directory.
         dir: PathBuf,
@@ -52,7 +52,8 @@ pub enum StartError {
         reason: prost::DecodeError,
     },
     /// The store contains data, but the WAL is missing.
-    #[error("the store holds data, but its write-ahead log in {} is gone: refusing to start without it. If the server has run with another --wal-dir, nothing is lost: give that flag again", dir.display())]
+    #[error("the database contains data, but its write-ahead log in {} is gone: refusing to start without it. If the \
+        server previously ran with a different --wal-dir, nothing is lost: specify that flag again", dir.display())]
     LogMissing {
         /// The log's directory.
         dir: PathBuf,
@@ -62,7 +63,7 @@ pub enum StartError {
     TwoLogs(#[from] TwoLogs),
     /// A restore was killed or is still running.
     #[error(
-        "a restore into this data directory has not ended: let it end, do it again, or remove {}", dir.display()
+        "a restore into this data directory has not ended: wait for it to finish, run it again, or remove {}", dir.display()
     )]
     RestoreUnfinished {
         /// The directory of the unfinished restore.
@@ -70,8 +71,8 @@ pub enum StartError {
     },
     /// The data directory is empty, but a subdirectory contains a store.
     #[error(
-        "there is no data in {}, but there is a store in {}: to use that store, start with --data-dir={}; to begin with \
-         an empty store, create the folder {}", dir.display(), found.display(), found.display(), dir.join("member").display()
+        "there is no data in {}, but there is a database in {}: to use that database, start with --data-dir={}; to \
+         start with an empty database, create the directory {}", dir.display(), found.display(), found.display(), dir.join("member").display()
     )]
     DataBelow {
         /// The data directory.
@@ -81,8 +82,8 @@ pub enum StartError {
     },
     /// The log starts after the store's applied index, so entries are missing.
     #[error(
-        "the write-ahead log in {} begins behind what the store has applied ({applied}): the store's file \
-         was lost or replaced by an older one", dir.display()
+        "the write-ahead log in {} begins after the last entry that the database has applied ({applied}): the \
+         database file was lost or replaced by an older one", dir.display()
     )]
     StoreBehindLog {
         /// The log's directory.
@@ -100,8 +101,8 @@ pub enum StartError {
     },
     /// A data directory of etcd was converted, but the result could not be synced.
     #[error(
-        "took the etcd data directory {} over, but cannot make that durable: {source}; a new start goes on with what \
-         is on disk", dir.display()
+        "took the etcd data directory {} over, but cannot sync the result to disk: {source}; a restart continues from \
+         the state on disk", dir.display()
     )]
     TakenOver {
         /// The directory.
@@ -204,7 +205,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Wal(#[from] etched_wal::Error),
     /// The file is too short to be a snapshot.
-    #[error("{} is no snapshot: it has {length} bytes", path.display())]
+    #[error("{} is not a snapshot: its size is {length} bytes", path.display())]
     TooShort {
         /// The file.
         path: PathBuf,
@@ -213,10 +214,10 @@ pub enum RestoreError {
     },
     /// The file is a copy of an etched database that was not closed cleanly.
     #[error(
-        "{} was copied while its server ran, or after it was killed: what was written in the last minutes is only in the log \
-         beside the original; save a snapshot of the server, or give its whole data directory to etchedutl recover. If only \
-         this file is left, copy it to DIR/member/snap/db, and run etchedutl recover DIR --without-log, which loses those \
-         writes", path.display()
+        "{} was copied while its server was running, or after it was killed: the last few minutes of writes are only \
+         in the WAL of the original data directory. Save a snapshot of the server, or run etchedutl recover on its \
+         whole data directory. If only this file is left, copy it to DIR/member/snap/db, and run etchedutl recover \
+         DIR --without-log, which loses those writes", path.display()
     )]
     NotClosed {
         /// The copy.
@@ -230,24 +231,24 @@ pub enum RestoreError {
     },
     /// The storage version is not supported.
     #[error(
-        "the snapshot's storage version is {version:?}; those of etcd 3.5 to 3.8 can be restored"
+        "the snapshot's storage version is {version:?}; only snapshots from etcd 3.5 to 3.8 can be restored"
     )]
     Version {
         /// The version in the snapshot.
         version: String,
     },
     /// The snapshot was imported, but a member could not start from the result.
-    #[error("no member starts from what the snapshot holds: {0}")]
+    #[error("a member cannot start from the data in this snapshot: {0}")]
     Unstartable(Box<StartError>),
     /// Another process is restoring into the same directory.
-    #[error("another restore into {} is at work", dir.display())]
+    #[error("another restore into {} is in progress", dir.display())]
     AtWork {
         /// The directory.
         dir: PathBuf,
     },
     /// The WAL directory overlaps the directories that the restore creates.
     #[error(
-        "the log cannot lie in {}: of the data directory's own folders only member/wal can be its place", dir.display()
+        "the WAL directory cannot be {}: among the data directory's own subdirectories, only member/wal can hold the WAL", dir.display()
     )]
     LogPlace {
         /// The directory.

@@ -100,7 +100,7 @@ pub enum ExportError {
         dir: PathBuf,
     },
     /// One of the directories contains the other.
-    #[error("{} and out-dir {} must lie beside each other", dir.display(), out_dir.display())]
+    #[error("{} and out-dir {} must not contain each other", dir.display(), out_dir.display())]
     Overlap {
         /// The old directory.
         dir: PathBuf,
@@ -125,8 +125,8 @@ pub enum ExportError {
     /// The store is older than the last snapshot mark of the log: a received snapshot was not installed, or an old copy
     /// of the store was put back.
     #[error(
-        "the store stands at index {store}, but its log goes on behind {mark}: start etched on it once more, and end it \
-         when it serves"
+        "the database is at index {store}, but its WAL continues after index {mark}: start etched on this data \
+         directory once more, and stop it once it is serving"
     )]
     Behind {
         /// Index of the store.
@@ -136,7 +136,7 @@ pub enum ExportError {
     },
     /// Store and log belong to different histories.
     #[error(
-        "the log has no entry {index} of term {term}, where the store stands: they do not belong together"
+        "the WAL has no entry {index} of term {term}, where the database ends: they do not belong together"
     )]
     Term {
         /// Index of the store.
@@ -145,7 +145,7 @@ pub enum ExportError {
         term: u64,
     },
     /// The exported directory failed validation.
-    #[error("what was written for etcd does not fit together, nothing is left of it: {0}")]
+    #[error("the data directory written for etcd failed validation and was removed: {0}")]
     Unfit(Box<error::TakeOverError>),
     /// An I/O operation failed.
     #[error("{action} {}: {source}", path.display())]
@@ -258,9 +258,9 @@ fn check_no_marker(paths: &Paths) -> Result<(), ExportError> {
     ] {
         if marker.try_exists().map_err(io_error("stat", &marker))? && !is_store_damage(&marker) {
             return Err(ExportError::Database(format!(
-                "{} records that this member {fault}. Remove the member from its cluster, and add an etcd with an empty \
-                 directory. If this is the last copy of the data, make a new directory from it with etchedutl recover, and \
-                 migrate that one",
+                "{} records that this member {fault}. Remove the member from its cluster, and add an etcd member with \
+                 an empty data directory. If this is the last copy of the data, make a new directory from it with \
+                 etchedutl recover, and migrate that one",
                 marker.display()
             )));
         }

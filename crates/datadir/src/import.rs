@@ -44,7 +44,9 @@ pub enum ImportError {
     #[error(transparent)]
     Storage(etched_storage::Error),
     /// An unknown bucket or row of `meta`.
-    #[error("{0} is nothing that this version knows: it is of a newer etcd, or of something else")]
+    #[error(
+        "{0} is nothing that this version of etched recognizes: it was written by a newer etcd, or by another program"
+    )]
     Unknown(String),
     /// The revision would exceed the highest one.
     #[error("revision {latest} cannot be raised by {bump}")]

@@ -108,7 +108,7 @@ pub fn read(
         let key = length(0);
         let value = length(4);
         if key > KEY_BYTES_MAX || value > VALUE_BYTES_MAX {
-            return Err(invalid_data("a row has a length that none has"));
+            return Err(invalid_data("a row has an invalid length"));
         }
         match (key, value) {
             (0, 0) => return reader.end(),

@@ -70,7 +70,10 @@ fn an_empty_file_is_no_snapshot() {
     let (_kept, directory) = directory_with("empty", b"");
     for more in ["", " --skip-hash-check"] {
         let line = format!("snapshot restore empty --data-dir data{more}");
-        assert_eq!(refused(&directory, &line), "Error: empty is no snapshot: it has 0 bytes");
+        assert_eq!(
+            refused(&directory, &line),
+            "Error: empty is not a snapshot: its size is 0 bytes"
+        );
         assert!(!directory.join("data").exists());
     }
 }
@@ -95,7 +98,7 @@ fn a_restore_beside_one_that_is_at_work_is_refused_and_takes_nothing_from_it() {
     let at_work = std::fs::File::open(directory.join("data")).unwrap();
     at_work.lock().unwrap();
     let line = "snapshot restore snapshot --data-dir data";
-    assert_eq!(refused(&directory, line), "Error: another restore into data is at work");
+    assert_eq!(refused(&directory, line), "Error: another restore into data is in progress");
     assert_eq!(std::fs::read_to_string(&half).unwrap(), "half");
     drop(at_work);
     said(&directory, line);
@@ -138,7 +141,10 @@ fn the_default_place_of_the_log_may_be_spelled_out_and_others_inside_are_refused
     for log in ["a/b/member", "a/b/member/snap", "a/b/member.restore/wal", "a/b", "a/b/"] {
         let line = format!("snapshot restore snapshot --data-dir a/b --wal-dir {log}");
         let error = refused(&directory, &line);
-        assert!(error.starts_with(&format!("Error: the log cannot lie in {log}: ")), "{error}");
+        assert!(
+            error.starts_with(&format!("Error: the WAL directory cannot be {log}: ")),
+            "{error}"
+        );
         assert!(!directory.join("a").exists(), "{log}");
     }
 }
@@ -267,7 +273,7 @@ fn what_goes_back_must_not_lie_in_what_is_made() {
     {
         let line = format!("migrate --to etcd --data-dir {data} --out-dir {out}");
         let refusal = format!(
-            "Error: cannot migrate {data} to etcd: {data} and out-dir {out} must lie beside each other"
+            "Error: cannot migrate {data} to etcd: {data} and out-dir {out} must not contain each other"
         );
         assert_eq!(refused(&directory, &line), refusal);
         assert!(store.exists(), "the source was removed");

@@ -18,8 +18,7 @@ pub enum Error {
     },
     /// The file does not exist, and [`Options::create`](crate::Options::create) forbids to create it.
     #[error(
-        "database file {file} is missing, but the log beside it is not complete without it: \
-         refusing to start empty"
+        "database file {file} is missing, and the WAL is incomplete without it: refusing to start empty"
     )]
     Missing {
         /// Path of the file.
@@ -39,7 +38,7 @@ pub enum Error {
         known: u32,
     },
     /// The file was not written by etched.
-    #[error("database file {file} is not a file of etched: {what}")]
+    #[error("database file {file} is not an etched database: {what}")]
     Foreign {
         /// Path of the file.
         file: String,
@@ -76,7 +75,7 @@ pub enum Error {
         source: io::Error,
     },
     /// An earlier read or write failed, so the handle rejects all further operations.
-    #[error("database file {file} is closed to further use after an earlier failure: {first}")]
+    #[error("database file {file} cannot be used after an earlier failure: {first}")]
     Stopped {
         /// Path of the file.
         file: String,

@@ -96,10 +96,7 @@ impl OpenFile {
                     None => verify(guard, medium, backend.as_ref()),
                 })
                 .and_then(|pages| Self::from_backend(medium, backend, guard, options, pages));
-            if !medium
-                .is_main()
-                .map_err(|error| guard.io("look whether it is there still", error))?
-            {
+            if !medium.is_main().map_err(|error| guard.io("check that it still exists", error))? {
                 // The previous lock holder has just replaced this file, and may have truncated it. The caller must open
                 // the new file.
                 return Err(Error::InUse { file: guard.file() });
@@ -315,7 +312,7 @@ fn check_magic(guard: &ErrorGuard, backend: &dyn StorageBackend) -> Result<[u8; 
     }
     let what = match present {
         0 => return Err(guard.damaged("it is empty")),
-        20 if head[16..] == BBOLT_MAGIC => "a bbolt file, as etcd keeps its data in",
+        20 if head[16..] == BBOLT_MAGIC => "a bbolt file, which is etcd's database format",
         _ => "its first bytes are unknown",
     };
     Err(Error::Foreign { file: guard.file(), what: what.to_owned() })

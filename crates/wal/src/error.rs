@@ -107,7 +107,7 @@ pub enum Damage {
     #[error("the record runs past the end of the segment")]
     PastEnd,
     /// The chained checksum does not match.
-    #[error("checksum {stored:08x} does not fit the computed {computed:08x}")]
+    #[error("checksum {stored:08x} does not match the computed {computed:08x}")]
     Crc {
         /// The checksum stored in the record.
         stored: u32,

@@ -14,7 +14,7 @@ use crate::import::ImportError;
 #[derive(Debug, thiserror::Error)]
 pub enum TakeOverError {
     /// An etcd is running on the directory.
-    #[error("it is in use by another process: end that etcd first")]
+    #[error("it is in use by another process: stop that etcd first")]
     InUse,
     /// The database cannot be read.
     #[error("member/snap/db: {0}")]
@@ -44,7 +44,7 @@ pub enum TakeOverError {
     #[error("member/snap/db: {0}")]
     Rows(String),
     /// The storage version is not supported.
-    #[error("its storage version is {version}; those of etcd 3.4 to 3.8 can be taken over")]
+    #[error("its storage version is {version}; only data from etcd 3.4 to 3.8 can be converted")]
     Version {
         /// The version in the database.
         version: String,
@@ -77,8 +77,8 @@ pub enum TakeOverError {
     },
     /// The membership at an etcd 3.4 snapshot cannot be read from its `.snap` file.
     #[error(
-        "its last snapshot is of etcd 3.4, and the members then are not in {} ({source}): run etcd 3.5 with --snapshot-count=10 \
-         until it has written another", path.display()
+        "its last snapshot was written by etcd 3.4, and the membership at that snapshot cannot be read from {} \
+         ({source}): run etcd 3.5 with --snapshot-count=10 until it has written another snapshot", path.display()
     )]
     NoMembers {
         /// The `.snap` file.
@@ -99,13 +99,13 @@ pub enum TakeOverError {
     #[error("its write-ahead log has no valid snapshot record")]
     NoMark,
     /// The WAL metadata cannot be decoded.
-    #[error("its write-ahead log has metadata that does not decode")]
+    #[error("the metadata of its write-ahead log cannot be decoded")]
     Metadata,
     /// The log starts after the database's index.
     #[error(
-        "the database stands at index {database}, but the write-ahead log begins behind {mark}: if etcd was ended while it \
-         took a snapshot of its leader's, start etcd once more, which puts that in its place; if not, the database was \
-         replaced by an older one"
+        "the database is at index {database}, but the write-ahead log begins after index {mark}: if etcd was stopped \
+         while receiving a snapshot from its leader, start etcd once more so that it installs the snapshot; \
+         otherwise, the database was replaced by an older one"
     )]
     Behind {
         /// Index of the database.
@@ -115,9 +115,9 @@ pub enum TakeOverError {
     },
     /// The log ends before the database.
     #[error(
-        "the database stands at index {database}, but the write-ahead log ends at {last}: if etcd was ended soon after it \
-         took a snapshot of its leader's, start etcd once more, beside the other members, until it has caught up with \
-         them; if not, they do not belong together"
+        "the database is at index {database}, but the write-ahead log ends at {last}: if etcd was stopped soon after \
+         receiving a snapshot from its leader, start etcd once more, with the other members running, until it has \
+         caught up; otherwise, the database and the log do not belong together"
     )]
     Ahead {
         /// Index of the database.
@@ -127,7 +127,7 @@ pub enum TakeOverError {
     },
     /// The WAL ends before its commit index.
     #[error(
-        "its write-ahead log calls entries up to {commit} committed, but ends at {last}: it has lost its end"
+        "its write-ahead log marks entries up to {commit} as committed, but ends at {last}: it has lost its end"
     )]
     Commit {
         /// Commit index in the last hard state.
@@ -150,8 +150,8 @@ pub enum TakeOverError {
     },
     /// The member rows are stale, and the v2 store is missing.
     #[error(
-        "members are {log} by the write-ahead log and {database} by the database, and the .snap file that would \
-         decide is missing: put the files member/snap/*.snap back, or replace this member"
+        "the members are {log} according to the write-ahead log but {database} according to the database, and the \
+         .snap file that would resolve this is missing: restore the files member/snap/*.snap, or replace this member"
     )]
     Disagree {
         /// The members according to the WAL.
@@ -171,7 +171,7 @@ pub enum TakeOverError {
     #[error("{0}")]
     Entry(String),
     /// The final rename is done, but could not be synced: see `StartError::TakenOver`.
-    #[error("it is taken over, but that may not be on disk: {0}")]
+    #[error("the directory was converted, but the result may not have been synced to disk: {0}")]
     NotSynced(io::Error),
     /// An I/O operation failed.
     #[error("cannot {action} {}: {source}", path.display())]
@@ -212,8 +212,9 @@ pub(super) fn io_error(
 /// Both the data directory and `--wal-dir` contain a log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "there is a write-ahead log in {} and another one in {}, and the store belongs to one of them: after a restore without \
-     --wal-dir that is the first, so leave --wal-dir out, or move that log to the place of the second; otherwise remove the first",
+    "there is a write-ahead log in {} and another one in {}, and the database belongs to only one of them. After a \
+     restore without --wal-dir, it belongs to the first, so omit --wal-dir, or replace the second log with the first; \
+     otherwise remove the first",
     inside.display(), given.display()
 )]
 pub struct TwoLogs {

@@ -368,7 +368,7 @@ fn compare_members(state: &DatabaseState, log: &Ids) -> Result<(), TakeOverError
     tracing::warn!(
         %log,
         %database,
-        "members by the write-ahead log are not those of the database, which count"
+        "the write-ahead log and the database list different members; using the list in the database"
     );
     Ok(())
 }

@@ -177,7 +177,7 @@ impl<D: Disk> Conversion<'_, D> {
             index = found.index,
             "entries-behind" = found.waiting,
             bytes = found.database_bytes,
-            "this is a data directory of etcd's; taking it over"
+            "found an etcd data directory; converting it"
         );
         self.remove_unfinished()?;
         let filled = self.fill(&database, &examined, open);
@@ -186,8 +186,8 @@ impl<D: Disk> Conversion<'_, D> {
                 tracing::info!(
                     "kept-as" = %kept.path.display(),
                     took = ?self.began.elapsed(),
-                    "took the data directory over; etcd's database is kept and can be removed when it is not needed any \
-                     more"
+                    "converted the data directory; etcd's database is kept, and can be removed when it is no longer \
+                     needed"
                 );
                 Ok(Some((kept.lock, prepared)))
             }

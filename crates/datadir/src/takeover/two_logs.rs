@@ -28,7 +28,7 @@ pub fn check<D: Disk>(disk: &D, paths: &Paths, store: u64) -> Result<(), TwoLogs
     if last_index(disk, &inside).is_ok_and(|end| end < store) {
         tracing::warn!(
             dir = %inside.display(),
-            "an old write-ahead log lies in the data directory; it is not read and can be removed"
+            "the data directory contains an old write-ahead log; it is not read and can be removed"
         );
         return Ok(());
     }

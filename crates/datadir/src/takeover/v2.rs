@@ -37,7 +37,7 @@ pub(super) fn check_no_keys(
 ) -> Result<(), TakeOverError> {
     let consent = paths.member.join(DROP_V2_MARKER);
     if disk.open(&consent, OpenMode::Read).is_ok() {
-        tracing::warn!(file = %consent.display(), "data of the v2 API are not converted, as this file asks");
+        tracing::warn!(file = %consent.display(), "not converting v2 API data, as requested by this file");
         return Ok(());
     }
     let mut keys = match at_mark(disk, paths, mark) {
