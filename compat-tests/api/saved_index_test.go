@@ -109,7 +109,7 @@ func TestALargeStoreStartsFromItsSavedIndexWithTheSameKeysAndFindsDamageLater(t 
 				writes++
 			}
 		}
-		_, after, _ := strings.Cut(server.Log(), "starting anew to check it")
+		_, after, _ := strings.Cut(server.Log(), "restarting the member to check it")
 		return strings.Contains(after, removed) && strings.Contains(after, `"saved the key index"`)
 	})
 	require.Equal(t, before[0], state()[0])

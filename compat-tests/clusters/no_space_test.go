@@ -51,7 +51,7 @@ func TestAMemberWaitsForSpaceAfterAFailedWriteOrSyncAndHasAllAcknowledgedWrites(
 			allow := refuseCalls(t, full, fault.call, fault.pattern)
 			Within(t, 2*time.Minute, "a member that waits", func() bool {
 				u.alive()
-				if len(full.Lines("a write has found no space")) == 0 {
+				if len(full.Lines("a write failed for lack of space")) == 0 {
 					// The tenant remembers only the writes that succeed.
 					_ = u.write("a", 0, 200, 1)
 				}

@@ -58,8 +58,9 @@ fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
     };
     if config.peer.iter().any(has_port_0) && etched_wal::exists(&RealDisk, &config.paths().wal)? {
         let dir = config.data_dir.display();
-        let text =
-            format!("{dir} has a member already: start it with the peer URLs of its first start");
+        let text = format!(
+            "{dir} already contains a member: start it with the peer URLs that it was first started with"
+        );
         return Err(StartError::Bootstrap(text));
     }
     Ok(())

@@ -41,9 +41,10 @@ pub(crate) fn warn_if_separate_cluster(member: &MemberState) {
     if setting_warnings::is_separate_cluster(member) {
         let listed = member.config.initial_cluster.len();
         tracing::warn!(
-            "what-to-do" = "choose the machine whose data are to stay. For each other one in turn: stop it, run etcdctl member \
-                add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL at the first, move its data directory away, and start it \
-                with the settings that this command prints",
+            "what-to-do" = "choose the machine whose data you want to keep. For each other machine in turn: stop its \
+                server, run etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL against the chosen \
+                machine, move the stopped server's data directory aside, and start that server with the settings that \
+                the command prints",
             "--initial-cluster names {listed} members, but is ignored: this data directory is a cluster of its own"
         );
     }

@@ -283,7 +283,9 @@ async fn accept_tcp(
 /// Waits until one more connection is allowed. Further clients wait in the backlog.
 async fn acquire_permit(slots: &Arc<Semaphore>) -> io::Result<OwnedSemaphorePermit> {
     if slots.available_permits() == 0 {
-        tracing::warn!("no open files are left for connections; new ones wait until others end");
+        tracing::warn!(
+            "out of file descriptors for connections; new connections wait until others close"
+        );
     }
     Arc::clone(slots).acquire_owned().await.map_err(io::Error::other)
 }

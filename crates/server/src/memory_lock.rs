@@ -22,8 +22,8 @@ pub(crate) fn lock_memory(config: &Config) -> Result<(), StartError> {
         Ok(Locked::Everything) => tracing::info!("locked the memory of the process"),
         Ok(Locked::Present { limit_bytes }) => tracing::warn!(
             "limit-bytes" = limit_bytes,
-            "locked the memory the process has now, not what it will get: that would fail at the limit; \
-             give it CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK"
+            "locked only the current memory of the process, because locking future allocations would fail at the \
+             limit; give the process CAP_IPC_LOCK or an unlimited RLIMIT_MEMLOCK"
         ),
         Err(error) => {
             let what = match error {

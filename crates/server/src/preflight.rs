@@ -175,7 +175,10 @@ pub fn check_older_members(config: &Config) -> Result<(), String> {
         return Err(format!("{reason}. The data directory has not changed"));
     }
     if let Some(condition) = condition {
-        tracing::warn!(condition, "converting although another member has not told its release");
+        tracing::warn!(
+            condition,
+            "converting although another member has not reported its release"
+        );
     }
     Ok(())
 }

@@ -107,7 +107,10 @@ async fn a_cluster_in_one_process_goes_on_after_a_restart_a_snapshot_and_a_remov
 
     let again = start_cluster(cluster(directory.path()));
     let error = again.err().expect("the members would not find each other").to_string();
-    assert!(error.contains("start it with the peer URLs of its first start"), "{error}");
+    assert!(
+        error.contains("start it with the peer URLs that it was first started with"),
+        "{error}"
+    );
 }
 
 #[test]

@@ -9,8 +9,7 @@ use super::{variables, words};
 use crate::environment::{self, Environment};
 use crate::yaml::Node;
 
-const INCOMPLETE_FILE: &str =
-    "a part of its services is in another file: give the output of `docker compose config`";
+const INCOMPLETE_FILE: &str = "some of its services are defined in another file: specify the output of `docker compose config` instead";
 
 pub(super) fn read(path: &Path, root: &Node) -> Result<Vec<Invocation>, String> {
     let Some(Node::Map(services)) = root.get("services") else {

@@ -10,7 +10,7 @@ use crate::environment::Environment;
 use crate::flags::{self, old};
 use crate::yaml::Node;
 
-const UNKNOWN: &str = "it has no setting of etcd: it is no config file, file of variables, static pod, systemd unit or compose file";
+const UNKNOWN: &str = "it contains no setting of etcd: it is not a config file, environment file, static pod manifest, systemd unit or Compose file";
 
 /// Returns the server invocations that the file defines. There is always at least one.
 pub(super) fn read(path: &Path) -> Result<Vec<Invocation>, String> {
@@ -51,7 +51,7 @@ fn from_variables(all: Environment) -> Result<Invocation, String> {
     for (name, value) in &environment {
         if value.starts_with("--") && !name.ends_with("PASSWORD") {
             tracing::warn!(
-                "the flags in {name} were not checked; if etcd gets them, give its unit to --settings"
+                "the flags in {name} were not checked; if they are passed to etcd, specify its systemd unit in --settings"
             );
         }
     }
@@ -88,7 +88,7 @@ fn pod(root: &Node) -> Result<Invocation, String> {
     let mut containers = root.get_all("spec").flat_map(|spec| spec.items("containers"));
     let container = containers
         .find(|container| command(container).first().is_some_and(|word| is_server(word)))
-        .ok_or("it is no pod with a container whose command is etcd")?;
+        .ok_or("it is not a pod with a container whose command is etcd")?;
     if !container.items("envFrom").is_empty() {
         return Err("the variables of envFrom are not in the file".to_owned());
     }

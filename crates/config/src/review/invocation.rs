@@ -96,7 +96,7 @@ impl Invocation {
     }
 }
 
-const ADVICE: &str = "Write the settings into a file of variables, with the flags in ETCD_OPTS";
+const ADVICE: &str = "Put the settings in an environment file, with the flags in ETCD_OPTS";
 
 fn script_words(script: &str, environment: &Environment) -> Result<Vec<String>, String> {
     // Red Hat's unit has this assignment, which is no setting of etcd.

@@ -150,7 +150,9 @@ impl Service<'_> {
 
     fn command(&self, environment: &Environment) -> Result<Vec<String>, String> {
         let [line] = &self.values("ExecStart")?[..] else {
-            return Err("it does not have exactly one ExecStart: give the whole unit".to_owned());
+            return Err(
+                "it does not have exactly one ExecStart: specify the complete unit".to_owned()
+            );
         };
         let lookup = |name: &str| Some(environment.get(name).cloned().unwrap_or_default());
         let mut command = Vec::new();

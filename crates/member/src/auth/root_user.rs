@@ -59,7 +59,7 @@ fn is_unprotected(member: &MemberState) -> bool {
 pub fn report(member: &MemberState) {
     if is_unprotected(member) {
         tracing::warn!(
-            "authentication stays disabled: the password of root only has an effect on a store without data"
+            "authentication stays disabled: the root password only takes effect on an empty database"
         );
     }
 }

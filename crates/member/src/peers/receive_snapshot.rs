@@ -63,7 +63,7 @@ pub fn discard(member: &Arc<MemberState>, disk: impl Disk, index: u64) {
         member_state.peers.received.discard(&disk, index, &snapshot_dir(&member_state.config))
     };
     if let Err(error) = member.lifecycle.threads.spawn("received", work) {
-        tracing::warn!("snapshot-index" = index, error = %error, "a snapshot that is not needed stays");
+        tracing::warn!("snapshot-index" = index, error = %error, "failed to remove a snapshot that is no longer needed");
     }
 }
 
@@ -255,7 +255,7 @@ impl<D: Disk> StoreBuilder<'_, D> {
             TakeOverError::Rows(what) => what,
             reason => reason.to_string(),
         })?;
-        tracing::info!(took = ?began.elapsed(), "made the store of a received snapshot");
+        tracing::info!(took = ?began.elapsed(), "built the database from a received snapshot");
         Ok(indexing.map(|indexing| PreparedIndex { indexing, sums, applied: mark.index }))
     }
 }
@@ -271,7 +271,7 @@ fn check_position(database: Applied, message: Applied) -> Result<(), ImportError
     }
     let what = format!(
         "the database stands at index {} of term {}, and its message at index {} of term {}: waiting for another \
-         snapshot of the leader's",
+         snapshot from the leader",
         database.index, database.term, message.index, message.term
     );
     Err(etched_bolt::Error::Io(io::Error::new(io::ErrorKind::InvalidData, what)).into())

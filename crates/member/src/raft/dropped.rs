@@ -15,7 +15,9 @@ const INTERVAL: Duration = Duration::from_secs(10);
 pub(super) enum Reason {
     #[error("dropped entries of the leader: apply or the store's disk is behind")]
     StoreIsBehind,
-    #[error("dropped proposals of another member: too many wait; their clients get a timeout")]
+    #[error(
+        "dropped proposals of another member: too many are pending; their clients will time out"
+    )]
     TooManyHeld,
     #[error("dropped proposals of another member: {0}")]
     Proposal(InvalidMessage),

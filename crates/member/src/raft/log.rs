@@ -346,14 +346,14 @@ impl<D: Disk> LockedWriter<D> {
         if let Some(error) = failed {
             self.next_reserve = now + RESERVE_RETRY_INTERVAL;
             if !is_full {
-                tracing::error!(error = %error, "cannot reserve the log's next file; trying again");
+                tracing::error!(error = %error, "cannot preallocate the next WAL segment; retrying");
                 return;
             }
             if became_full {
                 tracing::warn!(
                     error = %error,
-                    "what-to-do" = "make room on the disk of the log",
-                    "no room for the log; raising alarm NOSPACE, unless the other members can go on"
+                    "what-to-do" = "free up space on the WAL disk",
+                    "no space for the WAL; raising alarm NOSPACE, unless the other members can continue"
                 );
             }
             member.report_full_disk();

@@ -35,7 +35,10 @@ impl<D: Disk> RaftThread<D> {
         // Apply removes an entry's waiter before it advances the applied index.
         let lost = self.waiters.unbind_before(term);
         if !lost.is_empty() {
-            tracing::info!(requests = lost.len(), "proposing again what a former leader has lost");
+            tracing::info!(
+                requests = lost.len(),
+                "resubmitting proposals that a former leader lost"
+            );
             self.next_batch.splice(..0, lost);
         }
     }

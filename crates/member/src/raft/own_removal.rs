@@ -50,7 +50,7 @@ impl<D: Disk> RaftThread<D> {
         }
         if !is_known {
             tracing::warn!(
-                "this member was removed, but no other member has confirmed it: ending all the same"
+                "this member was removed, but no other member has confirmed the removal; exiting anyway"
             );
         }
         for id in std::mem::take(&mut self.own_removal).request_ids {

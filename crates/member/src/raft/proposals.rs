@@ -279,7 +279,7 @@ impl<D: Disk> RaftThread<D> {
                     self.respond(waiter, Err(Error::NotEnoughStarted));
                 }
             } else if !self.node.propose_conf_change(&change)? {
-                tracing::warn!("dropped a change of the members: nobody takes it");
+                tracing::warn!("dropped a membership change: raft did not accept the proposal");
             }
         }
         Ok(())

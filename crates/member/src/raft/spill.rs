@@ -145,7 +145,7 @@ impl State {
 
     fn fail(&mut self, error: &io::Error) {
         if !self.is_closed {
-            tracing::warn!(%error, "cannot keep the entries after a snapshot; its member will need another one");
+            tracing::warn!(%error, "cannot buffer the entries after a snapshot; the receiving member will need another snapshot");
         }
         self.close();
     }
@@ -154,7 +154,7 @@ impl State {
 fn start(directory: PathBuf, index: u64) -> Arc<Shared> {
     tracing::info!(
         index,
-        "the entries after a snapshot exceed their memory; keeping them in a file"
+        "the entries after a snapshot exceed their memory budget; buffering them in a file"
     );
     let member = Arc::<Shared>::default();
     let for_thread = Arc::clone(&member);

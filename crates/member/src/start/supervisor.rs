@@ -151,7 +151,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
         let next =
             match state.lifecycle.phase().stop_reason().expect("it has served until its stop") {
                 StopReason::Snapshot => {
-                    tracing::info!("a leader sent a snapshot; starting anew on it");
+                    tracing::info!("a leader sent a snapshot; restarting the member from it");
                     self.host.stop(member, StopMode::Restart);
                     return Ok(Restart::OnSnapshot(Box::new(
                         state.peers.take_received_snapshots(),
@@ -192,14 +192,17 @@ impl<'h, H: Host> Supervisor<'h, H> {
             // If only the saved index is damaged, a restart removes it. Try this only once, because the restart may not
             // detect the damage.
             Cause::Data(_) if !self.has_checked_index && member.store.may_have_damaged_index() => {
-                tracing::error!(error = message, "the store is damaged; starting anew to check it");
+                tracing::error!(
+                    error = message,
+                    "the database is damaged; restarting the member to check it"
+                );
                 self.has_checked_index = true;
                 Some(Restart::After(None))
             }
             Cause::NoSpace => {
                 tracing::warn!(
                     error = message,
-                    "a write has found no space; opening the files again"
+                    "a write failed for lack of space; reopening the data files"
                 );
                 Some(Restart::WithoutSpace)
             }

@@ -44,8 +44,8 @@ fn warn_of_shared_ca(client: &PortTls, peer: &PortTls) {
             ca,
             "what-to-do" = "give the members a CA of their own, or name them in --peer-cert-allowed-cn: \
                             docs/CERTIFICATES.md#separate-a-shared-ca",
-            "clients and members share a CA, so a client's certificate can give access to all data at the peer port, \
-             whatever its user may do"
+            "clients and members share a CA, so a client's certificate can give access to all data through the peer \
+             port, regardless of its user's permissions"
         );
     }
 }

@@ -70,7 +70,7 @@ impl ReceivedSnapshots {
                 ),
                 // The next start tries again.
                 Err(error) => {
-                    tracing::warn!("snapshot-index" = index, error = %error, "a snapshot that is not needed stays")
+                    tracing::warn!("snapshot-index" = index, error = %error, "failed to remove a snapshot that is no longer needed")
                 }
             }
         }

@@ -108,8 +108,8 @@ pub(crate) fn advice(member: u64, has_quorum: Option<bool>) -> String {
         "replace the member: etcdctl member remove {member:x} --endpoints=MEMBER_URL, delete its data directory, \
          etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL, and start it with --initial-cluster-state existing"
     );
-    let recover = "start those that are stopped. If that gives no quorum, stop all members, and give all their data \
-                   directories to etchedutl recover";
+    let recover = "start the stopped members. If there is still no quorum, stop all members, and run etchedutl \
+                   recover on all their data directories";
     let otherwise = match has_quorum {
         Some(true) => format!("Or {replace}"),
         Some(false) => {
@@ -121,7 +121,7 @@ pub(crate) fn advice(member: u64, has_quorum: Option<bool>) -> String {
     };
     format!(
         "The data directory is an older copy, or its disk has lost synced writes. The member must not vote again. Put \
-         the right directory back. {otherwise}. During a rollback, go on until all members have it. If one of them is \
-         gone for good or runs another release, delete the file {MARKER} then"
+         the right directory back. {otherwise}. During a rollback, continue until all members are rolled back. If one \
+         of them is permanently lost or runs another release, delete the file {MARKER} after the rollback"
     )
 }

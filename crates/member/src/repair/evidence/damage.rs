@@ -132,13 +132,14 @@ impl Damage {
         let dir = config.data_dir.display();
         if !has_others {
             return format!(
-                "{reason}. First check that the right volumes are mounted. A single server cannot repair itself. If the data are lost, move {dir} away, and restore a snapshot or a backup: \
-                 etchedutl snapshot restore FILE --data-dir {dir}, or etchedutl backup restore --from PLACE --data-dir {dir}"
+                "{reason}. First check that the right volumes are mounted. A single server cannot repair itself. If \
+                 the data is lost, move {dir} away, and restore a snapshot or a backup: etchedutl snapshot restore \
+                 FILE --data-dir {dir}, or etchedutl backup restore --from PLACE --data-dir {dir}"
             );
         }
         let gate = match self.kind {
             DamageKind::Member if !config.has(Gate::AutoJoin) => {
-                ". With --feature-gates=AutoJoin=true on all members, that needs no command"
+                ". With --feature-gates=AutoJoin=true on all members, the replacement is automatic"
             }
             _ => "",
         };
@@ -146,9 +147,9 @@ impl Damage {
         let name = &config.name;
         let urls = config.advertise_peer_urls.join(",");
         format!(
-            "{reason}. If the other members cannot have a quorum without this one, stop them, and give their data directories to \
-             etchedutl recover. Otherwise replace this member: etcdctl member remove {id} --endpoints=MEMBER_URL, \
-             etcdctl member add {name} --peer-urls {urls} --endpoints=MEMBER_URL, move {dir} \
+            "{reason}. If the other members cannot form a quorum without this one, stop them, and run etchedutl \
+             recover on their data directories. Otherwise replace this member: etcdctl member remove {id} \
+             --endpoints=MEMBER_URL, etcdctl member add {name} --peer-urls {urls} --endpoints=MEMBER_URL, move {dir} \
              away, and start it with --initial-cluster-state existing{gate}"
         )
     }

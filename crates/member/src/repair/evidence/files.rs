@@ -183,7 +183,7 @@ impl<D: Disk> RepairFiles<D> {
         let (aside, last) = self.quarantined_files();
         for (path, _) in aside.iter().filter(|(_, number)| !keeps_last || *number < last) {
             if let Err(error) = self.disk.remove(path) {
-                tracing::warn!(path = %path.display(), %error, "a file of an earlier repair stays");
+                tracing::warn!(path = %path.display(), %error, "failed to remove a file left by an earlier repair");
             }
         }
     }

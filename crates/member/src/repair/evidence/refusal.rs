@@ -22,7 +22,7 @@ pub enum Refusal {
     OtherToken,
     #[error("ETCHED_JOIN_SECRET differs from that of the running members")]
     OtherSecret,
-    #[error("{0:x} is no other member of this cluster")]
+    #[error("{0:x} is not one of the other members of this cluster")]
     NoMember(u64),
     #[error("another process answers at {0}")]
     OtherProcess(String),
@@ -34,7 +34,7 @@ pub enum Refusal {
     OtherAddress(String),
     #[error("another member is being repaired, or is joining")]
     Busy,
-    #[error("the other members are no quorum: {}", .0.status().1)]
+    #[error("the other members have no quorum: {}", .0.status().1)]
     NoQuorum(Error),
     #[error("the alarm CORRUPT is raised, so the other members may have wrong data")]
     Corrupt,

@@ -75,14 +75,15 @@ impl Step {
     /// Waits because a peer rejected the request with `refusal`, or because no peer can help.
     pub(super) fn wait_for_peers(has: &str, refusal: Option<String>) -> Self {
         let advice = match refusal {
-            Some(_) => "this member asks again by itself. If the error stays, remove its cause",
+            Some(_) => "this member retries automatically. If the error persists, fix its cause",
             None => {
-                "start the other members; a new cluster needs all of them. If a quorum has lost its data for good, stop \
-                 all members, and give their data directories to etchedutl recover"
+                "start the other members; a new cluster needs all of them. If a quorum has lost its data permanently, \
+                 stop all members, and run etchedutl recover on their data directories"
             }
         };
-        let why =
-            refusal.unwrap_or_else(|| "the other members are no quorum that can help".to_owned());
+        let why = refusal.unwrap_or_else(|| {
+            "the other members have no quorum that can help this member".to_owned()
+        });
         Self::Wait(Wait {
             reason: WaitReason::NeedsPeers,
             local_state: has.to_owned(),
@@ -99,10 +100,11 @@ impl Step {
         let first =
             if survey.has_quorum() { "" } else { "start them until they have a quorum, and " };
         let advice = format!(
-            "during a restore or a rollback, go on until all members have it. Otherwise choose a side. If the others are \
-             right, {first}replace this member: etcdctl member remove ID --endpoints=MEMBER_URL, etcdctl member add NAME \
-             --peer-urls PEER_URL --endpoints=MEMBER_URL, move {dir} away, and start it with --initial-cluster-state \
-             existing. If this one is right, stop all members, and give {dir} to etchedutl recover"
+            "during a restore or a rollback, continue until it is complete on all members. Otherwise decide which \
+             side has the right data. If the others are right, {first}replace this member: etcdctl member remove ID \
+             --endpoints=MEMBER_URL, etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL, move {dir} \
+             away, and start it with --initial-cluster-state existing. If this one is right, stop all members, and \
+             run etchedutl recover on {dir}"
         );
         Self::Wait(Wait {
             reason: WaitReason::OtherHistory,
@@ -170,7 +172,8 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
                 others = urls.filter(|urls| *urls != config.advertise_peer_urls).collect();
                 Some("its disk is full".to_owned())
             }
-            _ => has_log.then(|| "its data do not fit those of the others".to_owned()),
+            _ => has_log
+                .then(|| "its data is inconsistent with the data of the other members".to_owned()),
         };
         if let Some(DataFault::OtherHistory { others: asked, .. }) = &finding
             && !asked.is_empty()

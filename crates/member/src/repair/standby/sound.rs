@@ -22,8 +22,8 @@ pub(super) fn step<D: Disk>(
     if let Some(DataFault::Outvoted(why)) = round.finding.clone() {
         let first = if survey.has_quorum() { "" } else { "start them until they have a quorum, " };
         let advice = format!(
-            "if the others are right, {first}move {} away and restart this member, which then takes their store. If this one is \
-             right, stop all members, and give {} to etchedutl recover. To compare again, delete {} and restart",
+            "if the others are right, {first}move {} away and restart this member, which then copies their database. If this one is \
+             right, stop all members, and run etchedutl recover on {}. To compare again, delete {} and restart",
             round.files.paths.store.display(),
             config.data_dir.display(),
             round.files.paths.member.join(OUTVOTED).display()
@@ -116,7 +116,7 @@ fn older_copy<D: Disk>(
     lost_entries::remove_marker(disk, dir)?;
     tracing::warn!(
         index = loss.index,
-        "no member has the entry that this one has lost; all were rolled back, so it starts"
+        "no member has the entry that this member lost; all members were rolled back, so this member is starting"
     );
     Ok(Step::Start)
 }

@@ -516,7 +516,7 @@ fn open_wal<D: Disk>(
         Err(etched_wal::Error::Locked { path }) => {
             tracing::warn!(
                 path = %path.display(),
-                "the data directory is in use by another server; waiting for it to end"
+                "the data directory is in use by another server; waiting for it to exit"
             );
             Wal::open(disk, dir, mark, &etched_wal::Options { wait_for_lock: true, ..options })
         }

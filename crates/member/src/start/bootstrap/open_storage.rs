@@ -114,8 +114,9 @@ fn drop_saved_index(
         Err(error) if error.is_no_space() => {
             let megabytes = storage.bytes_for_copy()?.div_ceil(1_000_000);
             return Err(StartError::Bootstrap(format!(
-                "{damage}. That is in its saved key index, which the server can make again. To remove it, the server needs \
-                 {megabytes} MB of free space for a copy of the file. Make space, and start again"
+                "{damage}. The damage is in the saved key index, which the server can rebuild. To remove the index, \
+                 the server needs {megabytes} MB of free space for a copy of the file. Free up space, and restart the \
+                 server"
             )));
         }
         copied => copied?,

@@ -55,9 +55,9 @@ fn refuse_bootstrapped(config: &Config, own: u64, existing: &[Member]) -> Result
     let known = existing.iter().find(|member| member.id == own);
     if known.is_some_and(|member| !member.client_urls.is_empty()) {
         let hint = if config.discovery.is_some() {
-            "Give it --initial-cluster then, in place of the flags for discovery"
+            "When you do, use --initial-cluster instead of the discovery flags"
         } else {
-            "With --feature-gates=AutoJoin=true on all members, that needs no command"
+            "With --feature-gates=AutoJoin=true on all members, the replacement is automatic"
         };
         let text = format!(
             "member {own:x} has already been bootstrapped: the cluster knows this member, but its data is missing. Either \

@@ -66,11 +66,11 @@ impl Flusher {
             FileState::Writable | FileState::Recovered => tracing::warn!(
                 error = %error,
                 "what-to-do" = "make room on the disk of the data directory",
-                "the disk is full; raising alarm NOSPACE, unless the other members can go on"
+                "the disk is full; raising alarm NOSPACE, unless the other members can continue"
             ),
             FileState::Full => {
                 tracing::warn!(
-                    "the disk has no room for deletions either; only compactions are taken"
+                    "the disk has no room for deletions either; only compactions are accepted"
                 );
             }
             FileState::Exhausted => self.paused_until = Some(clock::now() + SPACE_CHECK_INTERVAL),

@@ -83,7 +83,7 @@ pub(crate) async fn run(
                 "quota-size-bytes" = quota,
                 "time-left" = ?left,
                 "what-to-do" = WHAT_TO_DO,
-                "nobody compacts the store, and it grows towards its quota"
+                "the database is not being compacted, and is growing towards its quota"
             );
         }
         if compacts && proposer.is_leader() {

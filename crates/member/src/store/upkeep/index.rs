@@ -99,7 +99,8 @@ pub(crate) async fn run(
             Some(Err(error)) => tracing::warn!(error = %error, "failed to save the key index"),
             Some(Ok(false)) if !std::mem::replace(&mut has_given_up, true) => {
                 tracing::info!(
-                    "the key index is not saved, because it is too large for the store, its quota or its disk; a start reads all records"
+                    "the key index is not saved, because it is too large for the database, its quota or its disk; the \
+                     next start will read all records"
                 );
             }
             _ => {}
