@@ -157,7 +157,7 @@ func TestTheProceduresForASecureClusterWorkAsPrinted(t *testing.T) {
 		administer(t, Etched, `
 . @{Bootstrap}
 serves 3
-fails 'another key' ssh n1 sh < cluster/members/n2/install.sh
+fails 'a different key' ssh n1 sh < cluster/members/n2/install.sh
 test "$(ssh n1 'stat -c %a /etc/etched/*.key /etc/etched/root-password' | uniq)" = 600
 # A busy machine causes other warnings.
 if grep -E 'recommended|cryptographically|failed to apply|share a CA' $MACHINES/*/log; then false; fi
@@ -201,7 +201,7 @@ needs n4 @{Add a member}
 interrupted n4 @{Add a member}
 . @{Add a member}
 serves 4
-refuses 'n4, which this folder lacks' sh smaller/manage.sh recover n1 /var/lib/etched --apply
+refuses 'n4, which is missing from this cluster directory' sh smaller/manage.sh recover n1 /var/lib/etched --apply
 needs n4 @{Restart the members}
 needs n4 @{Remove a member}
 sh @{Remove a member}

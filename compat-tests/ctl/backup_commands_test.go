@@ -131,9 +131,9 @@ func TestABackupCommandRefusesWhatItWouldMisread(t *testing.T) {
 	run := []string{"run", "--endpoints", endpoint, "--to"}
 	for words, args := range map[string][]string{
 		"a URL is written as":        append(run, "s3:/bucket/etcd"),
-		"no shell has replaced":      append(run, "~/etcd"),
+		"not expanded by a shell":    append(run, "~/etcd"),
 		"nothing may follow ?":       append(run, "s3://bucket/etcd?region=eu"),
-		"--recipient: there is no":   append(run, "b", "--recipient", ""),
+		"--recipient: the value is":  append(run, "b", "--recipient", ""),
 		"this is a secret key":       append(run, "b", "--recipient", secretAgeKey),
 		"must be at least 1s":        append(run, "b", "--piece-interval", "0s"),
 		"needs quotes":               append(restore, "--at", "2026-12-24", "10:42"),
@@ -270,7 +270,7 @@ func TestABackupIsEncryptedWithPublicKeysAndCheckedWithoutAKey(t *testing.T) {
 		}
 		data := filepath.Join(t.TempDir(), "data")
 		for _, words := range [][]string{{"restore", "--data-dir", data}, {"verify"}, {"verify", "--all"}, {"diff", "2"}, {"history", "secret-name"}} {
-			b.refuses(t, "give the file with its secret key in --identity", words[0], words[1:]...)
+			b.refuses(t, "use --identity to specify the file with its secret key", words[0], words[1:]...)
 			b.refuses(t, "no key in --identity can decrypt", words[0], append(words[1:], "--identity", ageKeyFile(t, otherAgeKey))...)
 		}
 		toolFailsWith(t, "is encrypted: add --recipient", "backup", "run", "--to", b.place, "--endpoints", from.Server.URL())
@@ -351,7 +351,7 @@ func TestARecoveryPassesOverAMemberWithTheAlarmCorrupt(t *testing.T) {
 	for _, member := range members {
 		member.Kill()
 	}
-	require.Contains(t, recovered(t, members[0].DataDir).Notes[0], "may be the damaged one")
+	require.Contains(t, recovered(t, members[0].DataDir).Notes[0], "may be the damaged copy")
 	for _, healthy := range members[1:] {
 		data := filepath.Join(t.TempDir(), "data")
 		said := recovered(t, members[0].DataDir, healthy.DataDir, "--apply", "--data-dir", data,

@@ -52,7 +52,7 @@ func TestABackupReportsADamagedObjectAndContinues(t *testing.T) {
 			b.refuses(t, "is damaged", "verify")
 			if kind == "states" {
 				said := b.must(t, "restore", "--revision", stored, "--data-dir", filepath.Join(t.TempDir(), "data"))
-				require.Contains(t, said, "users, roles and passwords are those of ")
+				require.Contains(t, said, "users, roles and passwords are restored as of ")
 			}
 			from.Put("later", "1")
 			running = b.run(t, from.Server.URL())

@@ -81,7 +81,7 @@ func TestABackupTakesNothingFromAMemberThatLags(t *testing.T) {
 		require.Len(t, b.objects(t, "snapshots/*"), 1)
 		through.lagWatches()
 		b.matches(t, from, 1)
-		require.Contains(t, running.stderr.String(), "the member of the watch lags")
+		require.Contains(t, running.stderr.String(), "the member that serves the watch is lagging")
 	})
 }
 
@@ -207,7 +207,7 @@ func TestABackupWhoseClockWasWrongHasTheRightTimesAgainAndWarnsOfTheOthers(t *te
 		b.stores(t, from.Put("a", "new").Header.Revision)
 		revision := b.reaches(t, from)
 		moment := time.Now().Format(time.RFC3339Nano)
-		require.Contains(t, b.must(t, "list"), "are doubtful")
+		require.Contains(t, b.must(t, "list"), "are unreliable")
 		harness.Within(t, patience, "a later moment", func() bool {
 			b.reaches(t, from)
 			return b.command("diff", moment, "--from", b.place).Run() == nil

@@ -94,16 +94,16 @@ func TestABackupOfAnotherClusterIsRestoredOnlyByItsName(t *testing.T) {
 	b.stores(t, from.Put("a/one", "1").Header.Revision)
 	name := b.timelines(t)[0].Timeline
 	restore := []string{"--prefix", "a/", "--endpoints", other.Server.URL(), "--apply"}
-	b.refuses(t, "to restore its keys there, add --timeline "+name, "restore", restore...)
+	b.refuses(t, "to restore its keys there anyway, add --timeline "+name, "restore", restore...)
 	b.refuses(t, "--name is for a directory", "restore", append(restore, "--name", "n1")...)
 	second := b.run(t, other.Server.URL())
-	second.says("this place has the backup of another cluster", 1)
+	second.says("this location contains the backup of another cluster", 1)
 	second.says("stored a base", 1)
 	backups{place: b.place, only: name}.reaches(t, from)
 	stop(t, running)
 	stop(t, second)
 	for _, command := range []string{"status", "verify"} {
-		b.refuses(t, "two clusters were backed up to this place at the same time", command)
+		b.refuses(t, "two clusters were backed up to this location at the same time", command)
 	}
 	b.refuses(t, "two clusters", "restore", "--data-dir", filepath.Join(t.TempDir(), "data"))
 	require.Contains(t, b.must(t, "restore", append(restore, "--timeline", name)...), "restored 2 keys")
@@ -123,7 +123,7 @@ func TestABackupThatWasStalledSaysThatItDoesNotKnowTheMomentsOfThatTime(t *testi
 	moment := time.Now().Add(-time.Second).Format(time.RFC3339Nano)
 	running.signal(syscall.SIGCONT)
 	b.reaches(t, from)
-	require.Contains(t, b.must(t, "diff", moment), "the backup has no moment between ")
+	require.Contains(t, b.must(t, "diff", moment), "the backup has no restore point between ")
 	// The first moment that the list names can be restored.
 	first := regexp.MustCompile(`moments from (\S+) to`).FindStringSubmatch(b.must(t, "list"))
 	b.must(t, "diff", first[1])

@@ -245,7 +245,7 @@ func TestACopyGoesOnWhenItsConnectionBreaks(t *testing.T) {
 		t.Errorf("the snapshot was not broken off once: %s", said)
 	}
 	way.set(true)
-	following.says("lost the source", 2)
+	following.says("lost the connection to the source", 2)
 	from.Put("meanwhile", "1")
 	from.Delete("meanwhile")
 	way.set(false)
@@ -359,7 +359,7 @@ func TestACopyThatCannotBeIsRefusedInOneLine(t *testing.T) {
 	notCopied(t, harness.FreePort(t), out, "cannot reach the source")
 	first := copyFrom(t, from.Server.URL(), out, "--follow")
 	first.says("caught up with the source", 1)
-	notCopied(t, from.Server.URL(), out, "at work")
+	notCopied(t, from.Server.URL(), out, "is in progress")
 	first.signal(syscall.SIGKILL)
 	<-first.done
 	other := source(t, "--initial-cluster-token", "other")

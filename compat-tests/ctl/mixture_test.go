@@ -162,7 +162,7 @@ func TestAWriteOfTheV2APIStopsNeitherEtchedNorItsWayBack(t *testing.T) {
 
 		old.Stop(t)
 		require.NoError(t, os.WriteFile(filepath.Join(old.DataDir, "member", "drop-v2-data"), nil, 0o600))
-		for code, words := range []string{"add to FILE: feature-gates: HoldClusterVersion", "switch enable-v2 off"} {
+		for code, words := range []string{"add to FILE: feature-gates: HoldClusterVersion", "turn off enable-v2"} {
 			require.NoError(t, os.WriteFile(settings, fmt.Append(nil, "enable-v2: ", code == 1), 0o600))
 			require.Contains(t, rehearsed(t, code, snapshot, old.DataDir, "--settings", settings), words)
 		}

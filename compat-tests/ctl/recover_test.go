@@ -319,7 +319,7 @@ func TestADirectoryThatCannotBeRecoveredFromGetsOneClearLine(t *testing.T) {
 		running:     "a server still uses it: stop that server first",
 		own.DataDir: "a server still uses it: stop that server first",
 		empty:       "it is empty",
-		other:       "it is no data directory: it has no file member/snap/db",
+		other:       "it is not a data directory: it has no file member/snap/db",
 	} {
 		stdout, stderr, code := execute(t, "etchedutl", "recover", dir)
 		if want := fmt.Sprintf("Error: %s: %s\n", dir, reason); code != 1 || stderr != want || stdout != "" {
@@ -338,7 +338,7 @@ func TestADirectoryThatCannotBeRecoveredFromGetsOneClearLine(t *testing.T) {
 	if said.MostAdvanced != running || !strings.Contains(said.Directories[1].Error, "member/snap/db: ") {
 		t.Errorf("beside a damaged one: %+v", said)
 	}
-	for _, refused := range [][]string{{cut, "may have later data"}, {own.DataDir, "are of different clusters"}} {
+	for _, refused := range [][]string{{cut, "may contain newer data"}, {own.DataDir, "belong to different clusters"}} {
 		dir := filepath.Join(t.TempDir(), "new")
 		_, stderr, code := execute(t, "etchedutl", "recover", running, refused[0], "--apply", "--data-dir", dir)
 		if _, err := os.Stat(dir); code != 1 || !strings.Contains(stderr, refused[1]) || err == nil {
@@ -346,11 +346,11 @@ func TestADirectoryThatCannotBeRecoveredFromGetsOneClearLine(t *testing.T) {
 		}
 	}
 	said = recovered(t, running, copied(t, running))
-	if len(said.Notes) != 1 || !strings.Contains(said.Notes[0], "are of the same member") {
+	if len(said.Notes) != 1 || !strings.Contains(said.Notes[0], "belong to the same member") {
 		t.Errorf("of a copy: %+v", said)
 	}
 	_, stderr, code := execute(t, "etchedutl", "recover", running, "--apply", "--data-dir", filepath.Join(running, "new"))
-	if code != 1 || !strings.Contains(stderr, "the new directory must not lie in "+running) {
+	if code != 1 || !strings.Contains(stderr, "the new directory must not be inside "+running) {
 		t.Errorf("exit %d: %s", code, stderr)
 	}
 

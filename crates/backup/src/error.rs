@@ -12,7 +12,7 @@ pub enum Error {
     BadLocation { repository: String, reason: &'static str },
     #[error("cannot use {repository}: {reason}")]
     Settings { repository: String, reason: String },
-    #[error("the backup is encrypted: give the file with its secret key in --identity")]
+    #[error("the backup is encrypted: use --identity to specify the file with its secret key")]
     NoIdentity,
     #[error("no key in --identity can decrypt {name}")]
     WrongIdentity { name: String },
@@ -48,7 +48,7 @@ pub enum Error {
     )]
     MissingRevisions { first: i64, last: i64 },
     #[error(
-        "two clusters were backed up to this place at the same time: add --timeline {0} or --timeline {1}"
+        "two clusters were backed up to this location at the same time: add --timeline {0} or --timeline {1}"
     )]
     TwoTimelines(TimelineName, TimelineName),
     #[error("the backup has no timeline {0:?}")]

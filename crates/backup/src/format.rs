@@ -225,7 +225,7 @@ fn check_header(object: &[u8]) -> Result<(usize, &[u8]), String> {
     if version != MAGIC {
         let other = version[..8] == MAGIC[..8] && version[8..11] == MAGIC[8..11];
         return Err(match other {
-            true => "a newer version of etchedutl has written it".to_owned(),
+            true => "it was written by a newer version of etchedutl".to_owned(),
             false => "it is not an object of a backup".to_owned(),
         });
     }
@@ -251,7 +251,7 @@ pub(crate) fn unpack(object: &[u8]) -> Result<Vec<u8>, String> {
     let read = decoder.by_ref().take(length as u64 + 1).read_to_end(&mut content);
     read.map_err(|error| error.to_string())?;
     if content.len() != length {
-        return Err("it has another length than it says".to_owned());
+        return Err("its length differs from the recorded length".to_owned());
     }
     Ok(content)
 }

@@ -10,7 +10,7 @@ use object_store::ObjectStoreScheme;
 use object_store::path::Path;
 use url::Url;
 
-const LOCATION_HINT: &str = "give a folder, or a URL that begins with s3://, gs:// or az://";
+const LOCATION_HINT: &str = "specify a directory, or a URL that begins with s3://, gs:// or az://";
 const SCHEMES: [&str; 9] = ["s3", "s3a", "gs", "az", "azure", "abfs", "abfss", "http", "https"];
 
 #[derive(Debug, PartialEq, Eq)]
@@ -44,18 +44,19 @@ impl Location {
             is_scheme && (rest.starts_with(['/', '\\']) || scheme.len() < first.len());
         if first.contains(':') || lacks_colon || HOSTS.iter().any(|host| first.ends_with(host)) {
             return Err(
-                "a URL is written as s3://bucket/prefix; for a folder of this name, write ./ before it",
+                "a URL is written as s3://bucket/prefix; for a directory of this name, prefix it with ./",
             );
         }
         if first.starts_with('-') {
-            return Err("it looks like a flag; for a folder of this name, write ./ before it");
+            return Err("it looks like a flag; for a directory of this name, prefix it with ./");
         }
         if text.contains("${") || text.contains("$(") || text.contains("{{") {
             return Err("a variable in it was not replaced");
         }
         if first.starts_with(['~', '$', '"', '\'']) {
             return Err(
-                "no shell has replaced its beginning: write the whole path; for a folder of this name, write ./ before it",
+                "its beginning was not expanded by a shell: specify the full path; for a directory of this name, \
+                 prefix it with ./",
             );
         }
         Ok(Self::Directory(text.into()))
@@ -74,9 +75,9 @@ impl Location {
             ObjectStoreScheme::Local => {
                 Ok(Self::Directory(url.to_file_path().map_err(|()| LOCATION_HINT)?))
             }
-            ObjectStoreScheme::Http => Err(
-                "for a store with the interface of S3, give s3://bucket/prefix and set AWS_ENDPOINT",
-            ),
+            ObjectStoreScheme::Http => {
+                Err("for an S3-compatible store, specify s3://bucket/prefix and set AWS_ENDPOINT")
+            }
             // An in-memory store would be lost on exit.
             ObjectStoreScheme::Memory => Err(LOCATION_HINT),
             _ if has_user || url.password().is_some() => {
@@ -86,7 +87,7 @@ impl Location {
                 Err("the bucket follows ://, and the address of the store belongs in AWS_ENDPOINT")
             }
             _ if !url.host_str().unwrap_or_default().chars().all(is_plain) => {
-                Err("this is no name of a bucket")
+                Err("the bucket name is not valid")
             }
             _ if text.split('/').any(|part| part == "..") => Err("a prefix cannot contain .."),
             scheme => Ok(Self::Bucket(url.into(), scheme, prefix)),

@@ -57,7 +57,7 @@ pub enum VerifyError {
     Store(Box<StartError>),
     #[error("{damage}; revision {revision} can still be restored from another base")]
     DamagedBase { revision: i64, damage: String },
-    #[error("the backup has nothing of the cluster {0:016x}")]
+    #[error("the backup contains no data from cluster {0:016x}")]
     OtherCluster(u64),
     #[error(
         "the cluster's hash at revision {0} covers changes that the backup does not have: compare another revision"

@@ -99,7 +99,8 @@ pub(crate) fn client_config_for(
     for text in &endpoints {
         // A URL may contain a password.
         let shown = text.rsplit('@').next().unwrap_or(text);
-        let wrong = |reason| flag_error(source, &format!("{shown:?} is no endpoint: {reason}"));
+        let wrong =
+            |reason| flag_error(source, &format!("{shown:?} is not a valid endpoint: {reason}"));
         Endpoint::check(text).map_err(wrong)?;
     }
     // An empty value from an unset shell variable must not disable TLS.
@@ -109,7 +110,7 @@ pub(crate) fn client_config_for(
     {
         return Err(flag_error(
             flag.name,
-            "it is empty; for no TLS, write http:// before each endpoint",
+            "the value is empty; to connect without TLS, prefix each endpoint with http://",
         ));
     }
     let skip_verify = switch(given, &SKIP_VERIFY)?.unwrap_or(false);
@@ -196,7 +197,7 @@ fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
         _ => (&*user, password),
     };
     if password.is_empty() {
-        let text = "--user needs a password: give it as NAME:PASSWORD, in --password or in ETCDCTL_PASSWORD";
+        let text = "--user needs a password: specify it as NAME:PASSWORD, in --password or in ETCDCTL_PASSWORD";
         return Err(Failure::BadArguments(text.to_owned()));
     }
     Ok(Some((name.to_owned(), password)))

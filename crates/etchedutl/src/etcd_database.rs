@@ -19,7 +19,7 @@ const UNFINISHED: &str = "db.tmp.defrag";
 pub(crate) enum Error {
     #[error("the database is in use by another process")]
     InUse,
-    #[error("it is no database of etcd: its buckets have another layout")]
+    #[error("not an etcd database: its buckets have a different layout")]
     Layout,
     #[error(transparent)]
     Database(#[from] etched_bolt::Error),

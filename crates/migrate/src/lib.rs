@@ -149,7 +149,9 @@ impl Copier<'_> {
                     return Err(CopyError::Refused(format!("{reason}; add --user")));
                 }
                 Err(AttemptError::Unavailable(reason) | AttemptError::Unauthenticated(reason)) => {
-                    (self.report)(&format!("lost the source, trying again: {reason}"));
+                    (self.report)(&format!(
+                        "lost the connection to the source, retrying: {reason}"
+                    ));
                 }
                 Err(AttemptError::Restart(reason)) => {
                     self.restarts += 1;

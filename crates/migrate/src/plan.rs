@@ -57,7 +57,7 @@ pub enum CopyError {
     Refused(String),
     /// The source does not permit this user to take a snapshot.
     #[error(
-        "the source refuses: {0}; a copy needs a snapshot, and only users with the role root may take one"
+        "the source refuses: {0}; copying requires a snapshot, and only users with the role root may take one"
     )]
     NotRoot(String),
     /// The source sent an invalid snapshot, or the snapshot cannot be stored.

@@ -18,11 +18,11 @@ pub enum ReadError {
     #[error("it is empty")]
     Empty,
     /// The directory is not a member's data directory.
-    #[error("it is no data directory: it has no file member/snap/db")]
+    #[error("it is not a data directory: it has no file member/snap/db")]
     NoStore,
     /// The WAL is stored elsewhere or is lost.
     #[error(
-        "it has no write-ahead log in member/wal: if the server had the flag --wal-dir, copy that folder to member/wal; if the log is lost, add --without-log"
+        "it has no write-ahead log in member/wal: if the server ran with --wal-dir, copy that directory to member/wal; if the log is lost, add --without-log"
     )]
     NoLog,
     /// The member never received an entry.
@@ -34,11 +34,11 @@ pub enum ReadError {
     )]
     OnlyInLog,
     /// The database was written by an unsupported etcd release.
-    #[error("its database is not of etcd 3.5 to 3.8, and not of etched")]
+    #[error("its database was not written by etcd 3.5 to 3.8 or by etched")]
     Version,
     /// A snapshot of the leader replaced the log, and the store is missing or older.
     #[error(
-        "its store ends at index {store}, but its log begins at {mark}: the store was replaced by an older one"
+        "its database ends at index {store}, but its WAL begins at {mark}: the database was replaced by an older one"
     )]
     StoreBehindLog {
         /// Index of the store.
@@ -48,7 +48,7 @@ pub enum ReadError {
     },
     /// Store and log do not belong together.
     #[error(
-        "its log has no entry {index} of term {term}, where its store ends: they do not belong together"
+        "its WAL has no entry {index} of term {term}, where its database ends: they do not belong together"
     )]
     OtherLog {
         /// Index of the store.
@@ -119,7 +119,7 @@ pub enum RecoverError {
     #[error("it has changed since it was compared with the others")]
     Changed,
     /// The new directory would be inside this source directory.
-    #[error("the new directory must not lie in {}", .0.display())]
+    #[error("the new directory must not be inside {}", .0.display())]
     Overlap(PathBuf),
     /// The new directory cannot be written.
     #[error(transparent)]

@@ -86,8 +86,9 @@ impl ListRequest {
             let prefix =
                 last_text(&page, "CommonPrefixes").and_then(|text| last_text(text, "Prefix"));
             let marker = last_text(&page, "NextMarker").or(last_text(&page, "Key").max(prefix));
-            let marker = marker
-                .ok_or_else(|| invalid("the store has cut a listing, and names no next page"))?;
+            let marker = marker.ok_or_else(|| {
+                invalid("the object store truncated a listing without naming the next page")
+            })?;
             // The page may contain an empty token, and the element must occur only once.
             let rows = page[..end]
                 .replace(&format!("<{TOKEN_ELEMENT}"), "<Unused")

@@ -346,9 +346,10 @@ impl<'t> BackupRunner<'t> {
             } else if following.idle_ticks > SILENT_TICKS_MAX {
                 return Err(ClusterError::Unavailable("the watch is silent".to_owned()).into());
             } else if writing.is_lagging() {
-                return Err(
-                    ClusterError::Unavailable("the member of the watch lags".to_owned()).into()
-                );
+                return Err(ClusterError::Unavailable(
+                    "the member that serves the watch is lagging".to_owned(),
+                )
+                .into());
             }
         }
     }

@@ -119,7 +119,7 @@ pub(super) async fn open(
                 );
             } else {
                 (report.log)(
-                    "this place has the backup of another cluster; a new timeline begins beside it",
+                    "this location contains the backup of another cluster; a new timeline begins beside it",
                 );
             }
             name = backup.next_name(name.cluster);
@@ -150,7 +150,7 @@ async fn check_encryption(backup: &Backup, report: &mut Reporter<'_>) -> Result<
         }
         true if checksums.contains(&None) => {
             (report.log)(
-                "this place also has objects without encryption; they stay until they are pruned",
+                "this location also contains unencrypted objects; they remain until they are pruned",
             );
         }
         _ => {}

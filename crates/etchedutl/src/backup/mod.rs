@@ -133,7 +133,7 @@ fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> 
     }
     for flag in ["identity", "recipient", "recipients-file"] {
         if values(flag).iter().any(String::is_empty) {
-            return Err(format!("--{flag}: there is no key in an empty value"));
+            return Err(format!("--{flag}: the value is empty, but a key is required"));
         }
     }
     for flag in ["data-dir", "wal-dir", "snapshot-file"] {
@@ -148,7 +148,7 @@ fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> 
 fn key_file(flag: &Flag, path: &str) -> Result<String, Failure> {
     let wrong = |reason: &str| Failure::Failed(format!("--{}: {reason}", flag.name));
     if path.to_uppercase().starts_with("AGE-SECRET-KEY-") {
-        return Err(wrong("give the name of a file, not the key itself"));
+        return Err(wrong("specify the name of a file, not the key itself"));
     }
     let mut text = String::new();
     let read =

@@ -103,7 +103,7 @@ impl RevisionSpec {
             let revision = found.revision;
             let name = found.timeline.name;
             notes.push(format!(
-                "revision {revision} is that of timeline {name}; --timeline chooses another one"
+                "revision {revision} refers to timeline {name}; use --timeline to choose another one"
             ));
         }
         // Check the key before the notes are printed, so that a wrong key prints only its error.
@@ -141,8 +141,8 @@ async fn at(
         let since = format_time(since);
         let until = format_time_ceil(until);
         notes.push(format!(
-            "the backup has no moment between {since} and {until}: this is the state at {since}, \
-             and changes after revision {revision} may belong to it"
+            "the backup has no restore point between {since} and {until}: this is the state at {since}, and changes \
+             after revision {revision} may have been made before the requested time"
         ));
     }
     if let Some(doubt) = doubt {
@@ -155,7 +155,7 @@ async fn at(
     let mut timeline = found.expect("a moment is in one of the timelines").clone();
     if let Some(seen) = backup.late_auth_change(&timeline, millis).await.map_err(message)? {
         notes.push(format!(
-            "warning: users or roles were changed in the half minute before {}; only a restore to that time has the change",
+            "warning: users or roles were changed in the 30 seconds before {}; only a restore to that time includes the change",
             format_time_ceil(seen)
         ));
     }
@@ -166,7 +166,7 @@ async fn at(
 /// Returns the warning for a time range that the clock passed twice.
 pub(super) fn clock_overlap_warning((since, until): (Millis, Millis)) -> String {
     format!(
-        "the clock of the backup was set back, so the times between {} and {} are doubtful",
+        "the clock of the backup was set back, so the times between {} and {} are unreliable",
         format_time(since),
         format_time_ceil(until)
     )

@@ -121,7 +121,7 @@ fn into_file(
 ) -> Result<String, Failure> {
     if let Some(name) = first_given(given, &DIRECTORY_FLAGS) {
         return Err(bad_arguments(&format!(
-            "--{name} is for a directory: give it to the tool that restores the snapshot file"
+            "--{name} is for a directory: pass it to the tool that restores the snapshot file"
         )));
     }
     let (found, restored) = with_progress_bar(|progress| {
@@ -200,7 +200,7 @@ fn restored_text(
         return format!("{restored}\n");
     }
     let users = old_users.map_or_else(String::new, |time| {
-        format!("users, roles and passwords are those of {time}: the backup has no later ones for this revision\n")
+        format!("users, roles and passwords are restored as of {time}: the backup has no later copy of them for this revision\n")
     });
     let end =
         end.map_or_else(String::new, |end| format!(", the last one, of {},", format_time(end)));
@@ -214,7 +214,7 @@ fn leases_text(unknown_leases: usize) -> String {
     match unknown_leases {
         0 => String::new(),
         count => format!(
-            "leases that get a TTL of {UNKNOWN_TTL} s, because the backup does not have theirs: {count}\n"
+            "leases that get a TTL of {UNKNOWN_TTL} s, because their original TTL is not in the backup: {count}\n"
         ),
     }
 }
@@ -249,7 +249,8 @@ fn into_cluster(
         let id = id.map_err(|error| format!("cannot use the cluster: {error}"))?;
         if id != name.cluster && given.text(&TIMELINE).is_empty() {
             return Err(format!(
-                "the backup is of cluster {:x}, not of cluster {id:x}; to restore its keys there, add --timeline {name}",
+                "the backup belongs to cluster {:x}, not to cluster {id:x}; to restore its keys there anyway, add \
+                 --timeline {name}",
                 name.cluster
             ));
         }
@@ -272,7 +273,7 @@ fn print_and_select(difference: &Difference, is_named: bool, is_json: bool) -> b
         let key = show::key(&difference.kv().key);
         let _ = writeln!(
             stderr(),
-            "skip {key}: it looks like a lock; if it is none, restore it with --only-key"
+            "skip {key}: it looks like a lock; if it is not a lock, restore it with --only-key"
         );
         return false;
     }

@@ -114,7 +114,7 @@ impl TimeArgument {
         };
         let time =
             now.time_zone().to_ambiguous_zoned_datetime(date.unwrap_or(day).to_datetime(clock));
-        let twice = "the clocks of this zone skip or repeat it: add the offset, such as +0100";
+        let twice = "this local time is skipped or repeated in this time zone: add the offset, such as +0100";
         Ok(Self::from_zoned(&time.unambiguous().map_err(|_| twice)?, is_fixed))
     }
 }

@@ -159,7 +159,8 @@ fn report_users(timeline: &Timeline, ranges: &[(Millis, Millis)]) {
         let since = format_time(since);
         let until = format_time_ceil(until);
         eprintln!(
-            "warning: timeline {name}: a change of users or roles between {since} and {until} is missing, so a restore of that time may have other ones"
+            "warning: timeline {name}: a change of users or roles between {since} and {until} is missing, so a \
+             restore to that time may have the wrong users or roles"
         );
     }
 }
@@ -182,7 +183,8 @@ fn extent_text(timeline: &Timeline) -> String {
         let until = format_time_ceil(until);
         let _ = writeln!(
             text,
-            "timeline {name} has no moments between {since} and {until}, so --at gives the state before; \"backup list\" shows shorter pauses"
+            "timeline {name} has no restore points between {since} and {until}, so --at restores the state before \
+             that gap; \"backup list\" shows shorter pauses"
         );
     }
     for range in timeline.clock_overlaps() {
@@ -227,7 +229,7 @@ fn report_lost_timelines(backup: &Backup) -> bool {
 fn gap_text(timeline: &Timeline, Gap { first, last, kind }: Gap) -> String {
     let what = match kind {
         GapKind::Lost => "are missing, and cannot be restored",
-        GapKind::Pruned => "were pruned; a loss among them would look the same",
+        GapKind::Pruned => "were pruned; a loss within this range cannot be detected",
         GapKind::Skipped => "are missing: the cluster compacted them before they were backed up",
         GapKind::Unknown => "are missing: they were pruned, lost or never stored",
         GapKind::LostTimes => {

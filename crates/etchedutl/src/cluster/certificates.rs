@@ -42,7 +42,7 @@ impl CertPaths {
 
     fn read_key(&self) -> Result<KeyPair, Failure> {
         KeyPair::from_pem(&files::read(&self.key)?)
-            .map_err(|_| failure(&self.key, "this is no key in PEM"))
+            .map_err(|_| failure(&self.key, "not a private key in PEM format"))
     }
 
     /// Loads the key, or generates it if it does not exist.
@@ -79,7 +79,7 @@ impl CertInfo {
                 public_key: parsed.public_key().raw.to_vec(),
             })
         };
-        parse(files::read(path)?).ok_or_else(|| failure(path, "this is no certificate in PEM"))
+        parse(files::read(path)?).ok_or_else(|| failure(path, "not a certificate in PEM format"))
     }
 }
 

@@ -45,7 +45,7 @@ impl ClusterDir {
         files::create_private_dir(path)?;
         let directory = Self { plan, days: None, path: path.to_owned(), _lock: lock(path)? };
         if path.read_dir().map_err(io_error(path))?.next().is_some() {
-            return Err(failure(path, "the folder is not empty; choose another one with --dir"));
+            return Err(failure(path, "the directory is not empty; choose another one with --dir"));
         }
         directory.create_cas(directory.plan.signing_ca)?;
         let password = certificates::random_hex()? + "\n";
@@ -58,7 +58,7 @@ impl ClusterDir {
         if !files::exists(&file) {
             return Err(failure(
                 &file,
-                "no such file; give the folder of etchedutl cluster init with --dir",
+                "no such file; use --dir to specify the directory that etchedutl cluster init created",
             ));
         }
         let lock = lock(path)?;
@@ -238,7 +238,9 @@ fn hosts(member: &Member, kind: &str) -> Vec<String> {
 fn lock(path: &Path) -> Result<File, Failure> {
     let directory = File::open(path).map_err(io_error(path))?;
     match directory.try_lock() {
-        Err(TryLockError::WouldBlock) => Err(failure(path, "another command is using the folder")),
+        Err(TryLockError::WouldBlock) => {
+            Err(failure(path, "another command is using the directory"))
+        }
         // Some network file systems cannot lock a directory.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(directory),
     }

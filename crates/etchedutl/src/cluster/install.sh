@@ -16,10 +16,10 @@ check_file() {
     case $1 in
         *.key)
             [ "$(cat "/etc/etched/$1")" = "$2" ] ||
-                fail "/etc/etched/$1 is another key. If this is the right machine, move /etc/etched away." ;;
+                fail "/etc/etched/$1 contains a different key. If this is the right machine, move /etc/etched away." ;;
         ca-step)
             [ "$(cat "/etc/etched/$1")" -le "$2" ] ||
-                fail "this copy of the folder is older than a change of the CAs. Use the current one.
+                fail "this copy of the cluster directory is older than a change of the CAs. Use the current one.
 To go back to the former CAs, which locks out clients of the newer ones, delete /etc/etched/$1 on all machines." ;;
     esac
 }
@@ -59,8 +59,8 @@ main() {
     each_file check_file
     # A server with data ignores the list of members, and does not create the user root.
     if [ "$*" = start ] && [ -e /var/lib/etched/member/snap ] && [ ! -e /etc/etched/peer.key ]; then
-        fail "/var/lib/etched has the data of an earlier server. Stop it and move them away.
-To keep the data of a cluster without TLS, run manage.sh add-tls. If they were made for this member, run install.sh without start."
+        fail "/var/lib/etched has the data of an earlier server. Stop that server, and move its data aside.
+To keep the data of a cluster without TLS, run manage.sh add-tls. If the data was created for this member, run install.sh without start."
     fi
     [ -z "$only_check" ] || return 0
     install -d -m 755 /etc/etched

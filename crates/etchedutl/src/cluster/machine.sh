@@ -103,7 +103,7 @@ set_aside() {
         mkdir -p "$data/$before"
         mv "$data/member" "$data/$before"
         [ -z "$log" ] || ln -s "$log/$before" "$data/$before/member/wal"
-        echo "The former data are in $data/$before${log:+ and $log/$before}."
+        echo "The previous data is in $data/$before${log:+ and $log/$before}."
     fi
     [ -n "$log" ] || return 0
     mkdir -p "$log/$before"
@@ -135,7 +135,7 @@ show_space() {
     for path in "$data" ${log:+"$log"}; do
         echo "$path has $(df -Pm "$path" | tail -n 1 | tr -s ' ' | cut -d ' ' -f 4) MiB of free space."
         [ ! -d "$path/before" ] ||
-            echo "Former data take $(du -sm "$path/before" | cut -f 1) MiB. If the member needs that space, move or delete $path/before."
+            echo "The previous data uses $(du -sm "$path/before" | cut -f 1) MiB. If the member needs that space, move or delete $path/before."
     done
 }
 

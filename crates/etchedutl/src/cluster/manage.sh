@@ -191,7 +191,7 @@ check_list() {
     read_list "$(members)"
     running=$(echo "$list" | awk -F ', ' '{ print $3, $4 }' | sed "s/ $scheme:/ https:/" | sort)
     [ "$running" = "$(cut -d ' ' -f 1,3 "$dir/members.txt" | sort)" ] ||
-        fail "the folder must have the names and peer addresses of the running members:
+        fail "the cluster directory must list the names and peer addresses of the running members:
 $list"
 }
 
@@ -242,7 +242,7 @@ install_files() {
             [ $? = 255 ] || fail "the machine of $each ($(host "$each")) is not ready."
     done
     install_each $(members)
-    [ -z "$missed" ] || fail "only these members have not got their files:$missed."
+    [ -z "$missed" ] || fail "the files were installed on all members except:$missed."
     status
     finish_init
 }
@@ -277,13 +277,13 @@ add() {
     read_list "$(members)"
     for other in $(others "$name"); do
         [ -n "$(listed 3 "$other" 1)$(listed 4 "$(peer_url "$other")" 1)" ] ||
-            fail "$other is in the folder, but not in the cluster. First run: sh $0 remove $other"
+            fail "$other is in the cluster directory, but not in the cluster. First run: sh $0 remove $other"
     done
     await $(others "$name")
     is_new=
     is_member "$name" || { folder add-member "$1"; is_new=yes; }
     { [ "$(host "$name")" = "$(first_host "$1")" ] && was_added "$name"; } ||
-        fail "the folder already has a member $name at $(host "$name"). Remove it first."
+        fail "the cluster directory already has a member $name at $(host "$name"). Remove it first."
     # A recovery and `remove --lost` leave the keys and data of a former member on its machine.
     if [ "$(echo "$list" | grep -c .)" = "$(others "$name" | grep -c .)" ] &&
         has_key "$(host "$name")" "$dir"/removed/*/peer.key; then
@@ -311,7 +311,7 @@ remove() {
         # `etchedutl cluster remove` changes only the folder.
         read_list "$(members)"
         if [ -n "$(listed 3 "$1" 1)" ]; then
-            [ -n "$2" ] || fail "$1 is in the cluster, but not in the folder. Disable its unit, and add --lost."
+            [ -n "$2" ] || fail "$1 is in the cluster, but not in the cluster directory. Disable its unit, and add --lost."
             retry "cannot remove $1" unlist "$1"
         fi
         update_others "$1"
@@ -393,7 +393,7 @@ restore() {
     done
     switch
     if ctl "$(members)" auth status 2>/dev/null | grep -q 'Status: false'; then
-        echo "Warning: authentication is off, as in the snapshot. Until you enable it, each client may do everything." >&2
+        echo "Warning: authentication is off, as in the snapshot. Until you enable it, every client has full access." >&2
     fi
 }
 
@@ -406,7 +406,7 @@ recover() {
     cluster=$(machine "$name" setting initial-cluster INITIAL_CLUSTER </dev/null)
     for other in $(echo "$cluster" | tr , '\n' | cut -d = -f 1); do
         is_member "$other" || was_member "$other" ||
-            fail "the settings of $name have the member $other, which this folder lacks. Use the current folder.
+            fail "the settings of $name list the member $other, which is missing from this cluster directory. Use an up-to-date copy.
 If it is lost, disable the unit of $other, and run: etchedutl cluster add-member $other=HOST --dir $dir"
     done
     if ctl "$(members)" get health >/dev/null 2>&1; then fail "the cluster has a quorum, so it needs no recovery."; fi
@@ -494,7 +494,7 @@ require_tls() {
 case ${1:-} in '' | -h | --help) usage ;; esac
 trap finish EXIT
 trap 'exit 1' HUP INT TERM
-[ -s "$dir/members.txt" ] || fail "$dir is not a folder of etchedutl cluster."
+[ -s "$dir/members.txt" ] || fail "$dir is not a directory created by etchedutl cluster."
 command -v etchedutl >/dev/null || fail "etchedutl is not installed."
 case $1 in start | install) ;; *) command -v etcdctl >/dev/null || fail "etcdctl is not installed." ;; esac
 case $patience in *[!0-9]*) fail "ETCHED_WAIT must be a number of seconds." ;; esac

@@ -106,7 +106,7 @@ pub(crate) fn run(command: &Command, given: &ParsedArguments) -> Result<String, 
     }?;
     let notes = missing.iter().filter(|key| files::exists(key)).map(|key| {
         format!(
-            "{} was missing, so it is new. The new certificate needs this key.\n",
+            "{} was missing, so a new key was generated. The new certificate needs this key.\n",
             key.display()
         )
     });
@@ -142,13 +142,13 @@ fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
     let advice = match directory.plan.members.len() {
         2 => "Warning: two members stop serving when either one fails. Use one or three.\n",
         count if count.is_multiple_of(2) => {
-            "Warning: an even number of members survives no more failures than one member less.\n"
+            "Warning: an even number of members survives no more failures than a cluster with one member fewer.\n"
         }
         _ => "",
     };
     let variables = settings::shell_quote(&directory.client_dir(plan::ROOT).join("etcdctl.env"));
     Ok(format!(
-        "{advice}Wrote {}. It has the keys of the CAs: keep it secret, and keep a copy.\n\
+        "{advice}Wrote {}. It contains the private keys of the CAs: keep it secret, and keep a copy.\n\
          Start the members, and set the variables of etcdctl:\n  sh {script} start\n  . {variables}\n",
         path.display()
     ))
@@ -216,7 +216,7 @@ fn remove(mut directory: ClusterDir, names: &[String]) -> Result<String, Failure
     directory.save(|_| false)?;
     names.iter().try_for_each(|name| directory.archive(name))?;
     Ok(format!(
-        "The files are now in the folder \"removed\". Their certificates stay valid until you change the CAs.\n\
+        "The files are now in the directory \"removed\". Their certificates stay valid until you change the CAs.\n\
          In a running cluster, also remove the member or the user:\n  {}\n  {}\n",
         etcdctl(&directory, "member remove ID"),
         etcdctl(&directory, "user delete NAME")

@@ -62,7 +62,8 @@ pub(super) struct Client {
 impl Member {
     /// Reads `name=host,host`.
     pub(super) fn parse(text: &str) -> Result<Self, Failure> {
-        let wrong = || format!("{text:?} is no member: write NAME=HOST, such as n1=10.0.0.1");
+        let wrong =
+            || format!("{text:?} is not a valid member: use NAME=HOST, such as n1=10.0.0.1");
         let (name, hosts) = text.split_once('=').ok_or_else(|| Failure::BadArguments(wrong()))?;
         let usual_form = |host: &str| {
             let host = host.trim();
@@ -171,7 +172,8 @@ impl Plan {
         }
         if let Some(name) = self.names().chain([self.token.clone()]).find(|name| !is_name(name)) {
             return refuse(format!(
-                "{name:?} is no name: begin with a letter or a digit, and use up to {NAME_MAX} letters, digits and . _ - @ :"
+                "{name:?} is not a valid name: begin with a letter or a digit, and use up to {NAME_MAX} letters, \
+                 digits and . _ - @ :"
             ));
         }
         // Some file systems ignore case.
@@ -183,7 +185,7 @@ impl Plan {
         for member in &self.members {
             if let Some(host) = member.hosts.iter().find(|host| !is_host(host)) {
                 return refuse(format!(
-                    "{host:?} is no host: give the name or the IP address of a machine, without a scheme or a port"
+                    "{host:?} is not a valid host: specify a host name or an IP address, without a scheme or a port"
                 ));
             }
             if !member.hosts.first().is_some_and(|host| hosts.insert(host)) {

@@ -49,7 +49,8 @@ pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Resul
             let kept: Vec<_> = kept.iter().map(|dir| dir.to_string_lossy()).collect();
             let database = std::fs::metadata(etched_server::store_file(Path::new(dir)));
             Ok(format!(
-                "{dir} now is a data directory of {release}\n{}{}remove {} when etcd works, and never start from it\n",
+                "{dir} now is a data directory of {release}\n{}{}remove {} once etcd is working, and never start a \
+                 server from it\n",
                 super::quota_advice(database.map_or(0, |file| file.len()), quota_bytes),
                 super::advice(release, false, &own),
                 kept.join(" and ")

@@ -164,7 +164,7 @@ fn export_to_etcd(given: &ParsedArguments, release: Release) -> Result<String, F
     require_store(Path::new(data_dir)).map_err(Failure::Failed)?;
     if is_etcd_data_dir(data_dir) {
         return Err(Failure::Failed(format!(
-            "{data_dir} already is a data directory of etcd; --to converts only one of etched"
+            "{data_dir} already is a data directory of etcd; --to converts only etched data directories"
         )));
     }
     let (own, quota_bytes) = settings::for_way_back(given)?;
@@ -207,7 +207,7 @@ fn advice(release: Release, needs_all: bool, own: &[String]) -> String {
         );
     }
     if release.is_below("3.6.0") {
-        text += "remove the whole flag --feature-gates, which etcd 3.5 does not have. It also needs the prefix experimental- for the flags that 3.6 has renamed\n";
+        text += "remove the whole flag --feature-gates, which etcd 3.5 does not have. etcd 3.5 also needs the prefix experimental- on the flags that were renamed in 3.6\n";
     }
     if needs_all {
         text += &format!(

@@ -92,9 +92,9 @@ impl Report {
                 found.extend(done.applied.named.iter().cloned());
                 let new =
                     done.rollback.named.iter().filter(|line| !done.applied.named.contains(line));
-                found.extend(new.map(|line| format!("after the way back, {line}")));
+                found.extend(new.map(|line| format!("after converting back, {line}")));
                 if done.members > 1 && self.member().is_some_and(|member| member.serves_v2) {
-                    found.push("members of etched would skip writes of the v2 API: first switch enable-v2 off at all members".to_owned());
+                    found.push("etched members would skip writes of the v2 API: first turn off enable-v2 on all members".to_owned());
                 }
                 if self.member().is_some()
                     && self.quota().is_some_and(|quota| done.store_bytes >= quota)
@@ -257,7 +257,7 @@ fn compared(done: &RehearsalReport) -> Vec<String> {
         format!("{entries}: {}", kinds.join(", ")),
         format!("revisions of keys {revisions}, leases {leases}, users {users}, roles {roles}"),
         format!(
-            "differences: {applied} after etched has applied the log, {back} after the way back to {}",
+            "differences: {applied} after etched has applied the log, {back} after converting back to {}",
             done.release
         ),
     ]
@@ -288,7 +288,7 @@ fn costs(done: &RehearsalReport, quota: Option<u64>) -> Vec<String> {
             done.conversion.as_secs_f64()
         ),
         format!(
-            "free disk space: {} for the move, {} for the way back",
+            "free disk space: {} for the migration, {} for converting back",
             size(disk_bytes(done)),
             size(done.rollback_bytes + super::MARGIN_BYTES)
         ),

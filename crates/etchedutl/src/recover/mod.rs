@@ -67,7 +67,7 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     }
     let without_log = given.is_on(WITHOUT_LOG.name);
     if without_log && given.positionals.len() > 1 {
-        let text = "--without-log needs a single directory: without its log, it cannot be compared";
+        let text = "--without-log needs a single directory: a directory without a WAL cannot be compared with others";
         return Err(Failure::BadArguments(text.to_owned()));
     }
     let open = if without_log { Directory::read_without_log } else { Directory::read };
@@ -92,8 +92,7 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     }
     if given.is_on(APPLY.name) {
         if !unreadable.is_empty() {
-            let text =
-                "these directories may have later data; to go on without them, leave them out";
+            let text = "these directories may contain newer data; to continue without them, omit them from the command";
             return Err(Failure::Failed(format!("{text}:\n{}", report.errors())));
         }
         let compared = compared

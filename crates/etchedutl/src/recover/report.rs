@@ -186,7 +186,7 @@ impl Report {
             count => (format!("its last {count} entries"), "they are kept"),
         };
         Some(format!(
-            "{entries} may not have been committed; {are}, because a client may have an answer"
+            "{entries} may not have been committed; {are}, because a client may have received a response"
         ))
     }
 
@@ -197,14 +197,14 @@ impl Report {
         let missing = self.missing_voters.join(", ");
         match (self.may_miss_writes, missing.is_empty()) {
             (true, _) => format!(
-                "acknowledged writes may be missing: the voters without a complete directory here are a majority, and could \
-                 commit later entries: {missing}"
+                "acknowledged writes may be missing: the voters without a complete directory here are a majority, and \
+                 could have committed later entries: {missing}"
             ),
             (false, true) => {
                 "no acknowledged write is missing: every voter has a directory here".to_owned()
             }
             (false, false) => format!(
-                "no acknowledged write is missing: the voters without a directory here are no majority: {missing}"
+                "no acknowledged write is missing: the voters without a directory here are not a majority: {missing}"
             ),
         }
     }
@@ -259,11 +259,11 @@ impl Member {
         let standing = match self.standing {
             "learner" => ", a learner",
             "removed" => ", removed from its cluster",
-            "unknown" => ", not yet a member by its own log",
+            "unknown" => ", not yet a member according to its own WAL",
             _ => "",
         };
         let committed =
-            self.committed_index.map(|index| format!(", surely committed up to {index}"));
+            self.committed_index.map(|index| format!(", known to be committed up to {index}"));
         let lost = match &self.damage {
             Some(damage) => format!(", the end of its log is lost ({damage})"),
             None if self.has_lost_end => ", the end of its log is lost".to_owned(),
@@ -323,14 +323,14 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
             directories[position].last.term
         ),
         Note::WrittenLater(position) => format!(
-            "{} was written later than {}; if it is of a cluster that was restored from a snapshot, give only the \
-             directories of that cluster",
+            "{} was written later than {}; if it belongs to a cluster that was restored from a snapshot, specify only \
+             the directories of that cluster",
             path(position),
             best.path.display()
         ),
         Note::Corrupt(position) if directories[position].is_outvoted => {
             format!(
-                "{} is not used, because a quorum had other data; to use it, name it alone",
+                "{} is not used, because a quorum had different data; to use it, specify only that directory",
                 path(position)
             )
         }
@@ -339,8 +339,8 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
         }
         Note::Alarm(Alarm::Corrupt(id)) if id == 0 || id == best.member_id || !best.has_log => {
             format!(
-                "the cluster has the alarm CORRUPT, and the data in {} may be the damaged one; prefer another member or a backup. \
-             A cluster from it takes no requests until you disarm the alarm",
+                "the cluster has the alarm CORRUPT, and the data in {} may be the damaged copy; prefer another member \
+             or a backup. A cluster recovered from this directory rejects requests until you disarm the alarm",
                 best.path.display()
             )
         }
@@ -351,11 +351,11 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
             )
         }
         Note::Alarm(Alarm::NoSpace(id)) => format!(
-            "member {} has the alarm NOSPACE; a new cluster takes no writes until you make space and disarm it",
+            "member {} has the alarm NOSPACE; a new cluster rejects writes until you free up space and disarm the alarm",
             best.member_name(id)
         ),
         Note::SameMember(one, two) => {
-            format!("{} and {} are of the same member", path(one), path(two))
+            format!("{} and {} belong to the same member", path(one), path(two))
         }
     }
 }
@@ -365,13 +365,13 @@ pub(super) fn incomparable(reason: Incomparable, directories: &[Directory]) -> S
     let path = |position: usize| -> &Path { &directories[position].path };
     match reason {
         Incomparable::Clusters(one, two) => format!(
-            "{} and {} are of different clusters: give only the directories of one",
+            "{} and {} belong to different clusters: specify only the directories of one cluster",
             path(one).display(),
             path(two).display()
         ),
         Incomparable::Histories(one, two) => format!(
-            "the logs of {} and {} contradict each other, so one of them is of a cluster that was restored from a snapshot: \
-             give only the directories from before or from after the restore",
+            "the WALs of {} and {} contradict each other, so one of them belongs to a cluster that was restored from \
+             a snapshot: specify only the directories from before the restore, or only those from after it",
             path(one).display(),
             path(two).display()
         ),

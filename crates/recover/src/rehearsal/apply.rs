@@ -49,7 +49,7 @@ pub(super) fn run(
         let kind = apply(&mut applier, &entry, log.is_3_4).map_err(context(CANNOT_APPLY))?;
         *kinds.entry(kind).or_default() += 1;
         if *index > log.database_index && applier.revision() != before {
-            let reason = "the database of the copy is behind its log: stop etcd 3.4 before you copy its directory";
+            let reason = "the database in the copy is behind its WAL: stop etcd 3.4 before you copy its directory";
             return Err(Inconclusive(reason.to_owned()));
         }
         progress.set(index - first + 1, last - first + 1);

@@ -14,4 +14,4 @@ pub(super) fn context<E: Display>(what: &'static str) -> impl Fn(E) -> Inconclus
 pub(super) const BAD_SNAPSHOT: &str = "the snapshot cannot be used";
 pub(super) const BAD_COPY: &str =
     "the copy is torn or damaged, or etched would refuse the directory";
-pub(super) const BAD_WORK: &str = "cannot work with the temporary files";
+pub(super) const BAD_WORK: &str = "cannot use the temporary files";

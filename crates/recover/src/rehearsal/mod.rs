@@ -153,7 +153,9 @@ pub fn rehearse(
 fn private_directory(plan: &Rehearsal) -> Result<tempfile::TempDir, Inconclusive> {
     let place = |dir| resolved(dir).map_err(context(BAD_WORK));
     if place(&plan.work_dir)?.starts_with(place(&plan.data_dir)?) {
-        return Err(context(BAD_WORK)("their folder must not be in the copy"));
+        return Err(context(BAD_WORK)(
+            "the temporary directory (--work-dir) must not be inside the copy",
+        ));
     }
     let mut directory = tempfile::Builder::new();
     directory.prefix("etched-rehearsal-").permissions(Permissions::from_mode(0o700));
@@ -180,7 +182,7 @@ impl Inputs {
             Ok(Some(examined)) => examined,
             Ok(None) => {
                 return Err(Inconclusive(format!(
-                    "{} is no database of etcd",
+                    "{} is not an etcd database",
                     paths.store.display()
                 )));
             }
@@ -205,7 +207,7 @@ impl Inputs {
             .any(|id| cluster.members.contains_key(id) || cluster.removed.contains(id))
         {
             return Err(Inconclusive(
-                "the snapshot and the copy are of different clusters".to_owned(),
+                "the snapshot and the copy belong to different clusters".to_owned(),
             ));
         }
         let cluster = examined.members.clone().unwrap_or(cluster);
