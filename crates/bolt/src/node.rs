@@ -85,10 +85,10 @@ impl Node {
         low.saturating_sub(1)
     }
 
-    /// Checks that the keys ascend, from `lower` on and below `upper`.
+    /// Checks that the keys are strictly ascending and lie within `lower..upper`.
     ///
-    /// The key range of a child lies within its parent's, and the ranges of siblings are disjoint. So no page can be
-    /// visited twice, and a walk ends.
+    /// The key range of a child lies within its parent's, and the ranges of siblings are disjoint. No page can
+    /// therefore be visited twice, so every traversal terminates.
     pub(crate) fn check_order(&self, lower: Option<&[u8]>, upper: Option<&[u8]>) -> Result<()> {
         let wrong = |at, what| Err(Error::damaged(self.page, format!("key {at} is {what}")));
         let mut before = None;

@@ -1,14 +1,15 @@
-//! Writes a whole bbolt file from its first byte to its last.
+//! Writes a complete bbolt file sequentially.
 //!
-//! The meta pages come first and name the root page, which is written last. So the caller gives the contents twice:
-//! once to measure them, once to write them. The same code numbers the pages both times, and the second run fails if
-//! the numbers differ. The numbers depend only on keys and on the lengths of values, so the first run may get other values.
+//! The meta pages come first but refer to the root page, which is written last. The caller therefore supplies the
+//! contents in two passes: one to measure them and one to write them. Both passes assign page numbers with the same
+//! code, and the second pass fails if the numbers differ. Page numbers depend only on keys and value lengths, so the
+//! first pass may use placeholder values.
 //!
 //! ```text
 //! Builder::measure() ── bucket, put, put, ... ──> Layout ──> Builder::write() ── bucket, put, put, ... ──> bytes
 //! ```
-//! It needs memory for one page of each level of a tree, and for one value. No page is free, and there is no free list,
-//! which etcd does not read.
+//! The builder buffers one page per tree level, and one value. The file has no free pages, and no free list, since etcd
+//! does not read it.
 
 use std::io::{self, Sink, Write};
 

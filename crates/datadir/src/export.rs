@@ -1,23 +1,23 @@
-//! Writes a data directory for etcd from one of etched.
+//! Exports an etched data directory as an etcd data directory.
 //!
 //! ```text
 //! <data-dir>  store, at index A ──every bucket──> <out-dir>/member.restore/snap/db     ─┐
 //!             log: ids, hard state, entries after A ──> <out-dir>/member.restore/wal   ─┤
 //! <out-dir>/member <──── one rename, after all is synced and checked ───────────────────┘
 //! ```
-//! etcd starts with the store at index A and applies the later entries of the log, as etched would. Ids, term, vote and
-//! all entries that this member has acknowledged are kept, so this is safe for a member of a cluster too. The new log
-//! begins at A, like one whose older files were removed. A member that is further behind gets a snapshot. etcd before
-//! 3.7 also needs a `.snap` file at A, and [versions that it knows](crate::release).
+//! etcd starts with the store at index A and applies the later entries of the log, as etched would. The export
+//! preserves the ids, term, vote and all acknowledged entries, so it is also safe in a multi-member cluster. The new
+//! log starts at A, as if its older segments had been purged. A peer that needs earlier entries is sent a snapshot.
+//! etcd before 3.7 also needs a `.snap` file at A, and [versions that it knows](crate::release).
 //!
 //! Invariants:
-//! - The source is only read. It is locked as by a server, so nothing changes at the same time.
-//! - `member` appears complete or not at all, after the checks of a conversion from etcd.
-//! - `member.restore` has the name of an unfinished restore. So etched does not start with it, and the next export
+//! - The source is never modified. It is locked in the same way as by a server, so it cannot change during the export.
+//! - `member` appears atomically, after it has passed the same checks as a conversion from etcd.
+//! - `member.restore` is also the name of an unfinished restore, so etched refuses to start from it. The next export
 //!   removes it.
 //!
-//! The memory holds a page of each level of the database, and the log entries after the store's index. To lower the
-//! version of a log with such entries, it also holds the key index.
+//! An export buffers one page per level of the database, and the log entries after the store's index. If there are such
+//! entries and the version must be lowered, it also holds the key index in memory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -338,7 +338,7 @@ impl SourceDirectory {
         if newest > store {
             return Err(ExportError::Behind { store, mark: newest });
         }
-        // A log without a mark begins at index 0, where the default mark is.
+        // If the log has no snapshot mark, the default mark reads it from index 0.
         let mark = marks.into_iter().max_by_key(|mark| mark.index).unwrap_or_default();
         let log = etched_wal::read(&RealDisk, &paths.wal, &mark, store)?;
         if store == 0 && log.entries.is_empty() {
@@ -475,7 +475,7 @@ impl SourceDirectory {
         let term = found.applied.term;
         let options = etched_wal::Options::default();
         let mut wal = Wal::create(RealDisk, dir, &log.metadata, &options)?;
-        // Without a checkpoint, the log has all entries and needs no mark.
+        // If the store has no checkpoint, the log contains all entries and needs no snapshot mark.
         if index > 0 {
             wal.save_snapshot(&SnapshotMark { index, term, conf_state: found.conf_state.clone() })?;
         }

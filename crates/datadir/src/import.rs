@@ -286,7 +286,7 @@ impl Import<'_, '_> {
         Ok(())
     }
 
-    /// Adds an empty record `by` revisions later, and marks everything up to it as compacted.
+    /// Advances the revision by `by` with an empty record, and marks all revisions up to that record as compacted.
     ///
     /// # Errors
     /// [`ImportError::Revision`].

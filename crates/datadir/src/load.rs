@@ -56,11 +56,11 @@ impl LoadedStore {
         })
     }
 
-    /// As [`Self::read`], but uses the saved key index if there is one. Damage in older records is then found when they
-    /// are read.
+    /// Like [`Self::read`], but uses the saved key index if there is one. In that case, corruption in older records is
+    /// detected only when they are read.
     ///
     /// # Errors
-    /// No member can start from this file.
+    /// Any error means that no member can start from this file.
     pub fn read_for_member(
         leases: etched_lease::Options,
         storage: &Arc<Storage>,

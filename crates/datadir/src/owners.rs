@@ -57,7 +57,8 @@ impl Ownership {
         if now.uid() == 0 && user != 0 {
             fchown(file, Some(user), Some(group))?;
         } else {
-            // A non-root user cannot give files away, and can only change them to one of its groups.
+            // A non-root user cannot change a file's owner, and can change its group only to one of the user's own
+            // groups.
             let _ = fchown(file, None, Some(group));
         }
         file.sync_all()

@@ -261,7 +261,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
         disk.create_new_dir(dir).map_err(io("mkdir", dir))
     }
 
-    /// Makes the complete store, syncs it, and checks that a member can start from it. Also returns the term of the snapshot.
+    /// Builds the complete store, syncs it, and checks that a member can start from it. Also returns the snapshot's
+    /// term.
     fn fill(
         &self,
         plan: &Restore,

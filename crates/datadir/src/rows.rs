@@ -1,13 +1,13 @@
-//! The format of snapshots between members of etched: the rows of etcd's database without its pages.
+//! The snapshot format used between etched members: the rows of etcd's database, without the page structure.
 //!
 //! ```text
 //! length of the key, u32 LE | length of the value, u32 LE | key | value      a pair
 //! 0                         | length of the name           | name            the next bucket begins
 //! 0                         | 0                            | CRC-32C, u32 LE of all bytes before; nothing comes after it
 //! ```
-//! A database file begins with the number of its last page. So it has to be measured before it is sent, and cannot be
-//! read before it is complete. Rows have the same contents, but are read only once, and the receiver stores them as
-//! they arrive.
+//! A bbolt file starts with the number of its last page, so the sender must measure it first, and the receiver cannot
+//! read it until it is complete. The row format carries the same data, but the sender reads it only once, and the
+//! receiver stores rows as they arrive.
 
 use std::io;
 

@@ -1,6 +1,6 @@
 //! The files `member/snap/*.snap`. etcd before 3.7 needs one for the snapshot mark at which it opens its log.
 //!
-//! Such a file has raft's members at the mark, and the v2 store.
+//! A `.snap` file contains the raft membership at the mark, and the v2 store.
 
 use std::io;
 use std::path::PathBuf;

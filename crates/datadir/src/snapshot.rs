@@ -1,10 +1,11 @@
-//! Writes the store as a snapshot file of etcd, while it is sent.
+//! Streams the store in the format of an etcd snapshot file.
 //!
 //! ```text
 //! View (one index, fixed) ──measure──> size ──write──> parts of 32 KiB ──> receiver
 //! ```
-//! The file is measured with the key index if possible, and otherwise by reading the view twice. So it needs no space on the
-//! disk. Writes continue at the same time; the pages of the view are not used again before it is dropped.
+//! The file's size is computed in advance, from the key index if possible and otherwise by an extra pass over the view,
+//! so no temporary file is needed. Writes continue meanwhile, because the view's pages are not reused until it is
+//! dropped.
 
 use std::io;
 

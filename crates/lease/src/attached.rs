@@ -5,8 +5,8 @@
 //! a lease holds the first slot of its chain ----------^ and the length of the chain
 //! ```
 //!
-//! A slot takes 48 bytes and its hash entry 5 to 10, so a million keys with leases need about 60 MB. The bytes of the
-//! keys come on top, and are shared with the caller.
+//! A slot takes 48 bytes and its hash entry 5 to 10, so a million keys with leases need about 60 MB. This excludes the
+//! key bytes, which are shared with the caller.
 
 use std::hash::{BuildHasher, RandomState};
 

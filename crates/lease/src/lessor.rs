@@ -449,11 +449,12 @@ impl Lessor {
         next.into_iter().flatten().min().map(Duration::from_nanos)
     }
 
-    /// At most `max` checkpoints that are due. The leader proposes them.
+    /// Returns up to `max` lease checkpoints that are due, for the leader to propose.
     ///
-    /// Each lease that is longer than the interval gets one checkpoint per interval, but no further one before the last
-    /// is applied. So the caller must propose each one, or call [`Self::skip_checkpoint`] or [`Self::demote`]. A lease
-    /// that was just renewed is skipped until the next interval; etcd never makes a checkpoint of it again.
+    /// A lease whose TTL exceeds the interval is checkpointed once per interval, but not again until its previous
+    /// checkpoint is applied. The caller must therefore propose each checkpoint, or call [`Self::skip_checkpoint`] or
+    /// [`Self::demote`]. A lease that was just renewed is skipped until the next interval, whereas etcd never
+    /// checkpoints it again.
     pub fn due_checkpoints(&mut self, now: Duration, max: usize) -> Vec<Checkpoint> {
         let now = nanos(now);
         let mut due = Vec::new();

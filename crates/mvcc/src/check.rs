@@ -123,11 +123,11 @@ struct WriteSet<'a> {
     deletes: Intervals,
 }
 
-/// Rejects a branch that writes a key twice, if etcd notices it.
+/// Rejects a branch that writes a key twice, but only in the cases that etcd detects.
 ///
-/// etcd looks at the deletions of this level, then at the nested transactions, then at the puts of this level. So it
-/// accepts a nested put whose key a later nested deletion covers. It also takes the end of a deletion literally: a
-/// deletion up to the end of all keys (`\0`) covers nothing.
+/// At each nesting level, etcd checks deletions first, then nested transactions, then puts. It therefore accepts a
+/// nested put whose key is covered by a later nested deletion. It also compares `range_end` literally, so an open-ended
+/// deletion (`\0`) covers nothing.
 fn check_duplicate_keys(ops: &[RequestOp]) -> Result<WriteSet<'_>, Error> {
     let mut written = WriteSet::default();
     for op in ops {

@@ -8,8 +8,8 @@ const HASHES_MAX: usize = 10;
 pub struct KvHash {
     /// CRC-32C, as etcd computes it.
     pub hash: u32,
-    /// The compact revision when the hash was computed. For the hash of a compaction, the compact revision before it.
-    /// -1: there was no compaction.
+    /// The compact revision when the hash was computed, or -1 if there was none. For the hash of a compaction, this is
+    /// the previous compact revision.
     pub compact_revision: i64,
     /// The revision that was hashed.
     pub revision: i64,

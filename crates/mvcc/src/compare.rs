@@ -25,9 +25,9 @@ const TWO_THREADS_BYTES_MIN: usize = limit(4 << 20, 64);
 /// How many threads may read the records of a compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Threads {
-    /// For a read, which must leave the other cores to other callers.
+    /// Used by reads, which must leave the remaining cores to other callers.
     One,
-    /// For a write, because all later writes wait for it.
+    /// Used by writes, because a write blocks all later writes.
     Two,
 }
 

@@ -1,7 +1,7 @@
-//! Finds the leases for a range with `keys_only`. etcd sends them up to 3.6, and its clients rely on that.
+//! Looks up the lease ids for a `keys_only` range. etcd includes them up to 3.6, and its clients rely on that.
 //!
-//! The index knows only whether a key has a lease. So the records of these keys are read, one at a time, and no value
-//! stays in memory. Keys without a lease cost no read.
+//! The index stores only whether a key has a lease. The records of leased keys are therefore read one at a time,
+//! without keeping their values in memory. Keys without a lease need no read.
 
 use crate::error::Error;
 use crate::index::Entry;

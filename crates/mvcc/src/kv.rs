@@ -1,7 +1,8 @@
-//! The encoded `mvccpb.KeyValue`. It is written once, when a key is put; single fields are read from the bytes.
+//! The encoded `mvccpb.KeyValue`. It is encoded once, when the key is put, and individual fields are read directly from
+//! the bytes.
 //!
-//! HashKV covers these bytes, so they must be those of Go's encoder: fields in the order of their numbers, without zero
-//! or empty ones.
+//! HashKV hashes these bytes, so they must match the output of Go's encoder: fields are ordered by number, and zero or
+//! empty fields are omitted.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};

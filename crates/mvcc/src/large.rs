@@ -270,7 +270,7 @@ impl LargeRange {
 /// Writes bytes at an offset in the response.
 type WriteAt<'a> = dyn FnMut(usize, &[u8]) + 'a;
 
-/// Copies the records to their places in the response, each as a field `kvs`. Reads them in the order of their revisions.
+/// Copies each record to its offset in the response, as a `kvs` field. The records are read in revision order.
 pub(crate) fn copy_records(
     core: &Core,
     slots: &[RecordSlot],

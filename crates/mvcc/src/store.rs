@@ -200,7 +200,7 @@ impl Store {
         Ok(RawPutResponse { header: None, prev_kv })
     }
 
-    /// Deletes a key or a range. This makes one revision if there was anything to delete.
+    /// Deletes a key or a range. Creates a new revision only if at least one key is deleted.
     ///
     /// # Errors
     /// [`Error::Records`].

@@ -19,7 +19,7 @@ use crate::shared::{Core, resolve};
 
 /// Maximum number of keys in the first chunk.
 pub const FIRST_CHUNK_KEYS: i64 = 10;
-/// A chunk that gets too large ends at a multiple of this many keys.
+/// An oversized chunk is cut off at a multiple of this many keys.
 const BATCH: usize = limit(64, 2);
 /// Hard limit on the size of a chunk, regardless of the requested size. A chunk may exceed it by one record.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
@@ -145,7 +145,8 @@ impl RangeStream {
         Ok(chunk)
     }
 
-    /// Reads the records of a chunk, up to its limit and to about twice the wanted size. Also returns the last key.
+    /// Reads the records of a chunk, stopping at the key limit or at about twice the target size. Also returns the last
+    /// key.
     fn records(&self, selection: Selection, prefix: usize) -> Result<(Chunk, Bytes), Error> {
         let limit = usize::try_from(self.request.limit).unwrap_or(usize::MAX);
         if self.request.keys_only || selection.len() == 0 {

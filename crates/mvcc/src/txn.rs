@@ -118,7 +118,7 @@ impl<'a> Branch<'a> {
         self.check_ignore_after_delete()
     }
 
-    /// Rejects a put that keeps the value or the lease of a key that this branch has deleted before.
+    /// Rejects a put with `ignore_value` or `ignore_lease` if an earlier operation in this branch deletes its key.
     fn check_ignore_after_delete(&self) -> Result<(), Error> {
         let mut deleted = Intervals::default();
         self.try_for_each(&mut |op| {

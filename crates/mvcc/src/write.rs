@@ -69,7 +69,8 @@ impl<'a> WriteTxn<'a> {
         Revision { main: self.base_revision + 1, sub: self.changes.len() as i64 }
     }
 
-    /// Runs the operations of a branch in order. With `wants_response`, returns what is needed to answer them.
+    /// Runs the operations of a branch in order. If `wants_response` is set, returns the results needed to build the
+    /// response.
     pub(crate) fn run_branch<'r>(
         &mut self,
         branch: &Branch<'r>,

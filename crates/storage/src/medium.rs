@@ -38,10 +38,10 @@ pub struct DiskSpace {
 /// A main file after its replacement. It stays open while its space is released in steps; see
 /// [`Medium::keep_main_open`].
 pub trait ReplacedFile: Debug + Send {
-    /// Whether the file is not open anywhere else, in this process or another.
+    /// Whether this is the only open handle to the file in any process.
     ///
     /// # Errors
-    /// The operating system's, if it cannot tell. Only Linux can.
+    /// Returns the operating system's error if this cannot be determined. Only Linux supports the check.
     fn is_only_handle(&self) -> io::Result<bool> {
         Err(io::ErrorKind::Unsupported.into())
     }

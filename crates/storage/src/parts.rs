@@ -4,11 +4,11 @@
 //! stored record  [ 64 KiB | 64 KiB | 16 KiB | 4 KiB | rest ]
 //!                 └────── table `key_parts` ───────┘  └ table `key`, with the number of parts
 //! ```
-//! redb gives a row a number of pages that is a power of two, so a row of 4.2 KB takes 8 KiB. The parts have a table of
-//! their own, because otherwise the rests of two records could not share a page.
+//! redb rounds the page count of a row up to a power of two, so a 4.2 KB row takes 8 KiB. The parts are stored in a
+//! separate table, because otherwise the remainders of two records could not share a page.
 //!
-//! The joined parts are a stored record as `codec` makes it. So its checksum covers them, their order and their
-//! revision.
+//! Concatenating the parts yields a record in the format of `codec`, so the record's checksum covers the parts, their
+//! order and their revision.
 
 use etched_mvcc::Revision;
 use redb::{ReadableTable, Table, TableDefinition};
@@ -89,7 +89,7 @@ pub(crate) fn read(
     Ok(true)
 }
 
-/// Removes the parts of a record. Returns the bytes that they took.
+/// Removes the parts of a record. Returns the number of bytes that they occupied.
 pub(crate) fn remove(
     table: &mut Table<'_, PartKey, &'static [u8]>,
     revision: Revision,

@@ -1,4 +1,4 @@
-//! The rows of the saved key index. `etched_mvcc` knows what is in a block.
+//! The rows of the saved key index. `etched_mvcc` defines the contents of a block.
 //!
 //! ```text
 //! table `key_index`   blocks:    stale | the saved index | the one that is being saved, or was interrupted
@@ -6,7 +6,7 @@
 //! ```
 //! Both kinds of rows are numbered without gaps.
 //!
-//! Invariant: the commit that removes a record of an index also notes that removal.
+//! Invariant: a commit that removes a record covered by an index also records that removal in this table.
 
 use std::ops::Range;
 

@@ -1,12 +1,13 @@
-//! Reads every record with several threads. A start waits for this. It also verifies all records and their number.
+//! Reads all records in parallel, verifying each record and the total count. Startup waits for this scan.
 //!
 //! ```text
 //! thread 0   [ read | claimed |        left        ]          [ read | claimed | left ]
 //!                                ^ thread 1, done with its own, takes the upper half ^
 //! ```
-//! At first, one thread has all records to read. A thread without work takes half of the records that another one has
-//! left. So all threads end at about the same time, even if a compaction has left large gaps. A division in advance
-//! could not do this, because the numbers of records are not known then.
+//! The scan uses work stealing. One thread starts with all records, and an idle thread takes half of another thread's
+//! remaining range. All threads therefore finish at about the same time, even if a compaction has left large gaps.
+//! Splitting the range up front could not achieve this, because the distribution of the records is not known in
+//! advance.
 //!
 //! Invariant: the ranges of main revisions that are read or claimed never overlap. Together with the ranges that are
 //! left, they cover everything.
@@ -99,12 +100,13 @@ impl WorkRanges {
 }
 
 impl View {
-    /// Passes every record to one of `parts`, without copying it. Each part runs on its own thread. It gets pieces in
-    /// any order, and the records of a piece are in ascending order. The scan stops as soon as one part breaks.
+    /// Passes every record to one of the visitors in `parts`, without copying it. Each visitor runs on its own thread.
+    /// It receives ranges of records in any order, and the records within a range in ascending order. The scan stops as
+    /// soon as a visitor breaks.
     ///
     /// # Errors
-    /// As [`get`](Self::get), and [`Error::Damaged`](crate::Error::Damaged) if the number of records is not the
-    /// committed one. The parts may have got some records before that.
+    /// Same as [`get`](Self::get), plus [`Error::Damaged`](crate::Error::Damaged) if the record count differs from the
+    /// committed count. The visitors may have received records before the error.
     ///
     /// # Panics
     /// If `parts` is empty.

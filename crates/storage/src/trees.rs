@@ -1,15 +1,17 @@
-//! Walks the trees of the last checkpoint: to verify the pages that no other check covers, and to find the pages in use.
+//! Walks the B-trees of the last checkpoint, to verify the pages that no other check covers and to find the pages in
+//! use.
 //!
 //! ```text
 //! header ──> tree of our tables ──> each table: branches only        (a leaf is verified when it is read)
 //!        └─> tree of redb's tables ──> each table: all pages         (free pages, pages to be freed)
 //! ```
-//! redb stores the checksum of each page in its parent, but compares them only in a repair, which reads the whole file
-//! three times. With a damaged list of free pages, a later commit would overwrite live records. With a damaged branch, a
-//! look-up would miss records that a full scan finds. So this module reads redb's file format 3 by itself. It reads
-//! about a hundredth of a large file.
+//! redb stores each page's checksum in its parent, but verifies the checksums only during a repair, which reads the
+//! whole file three times. A corrupt free list would let a later commit overwrite live records. A corrupt branch page
+//! would make lookups miss records that a full scan finds. This module therefore parses redb's file format 3 directly.
+//! It reads about 1% of a large file.
 //!
-//! Invariant: a page is followed only after its checksum has matched. So the walk ends, whatever the file contains.
+//! Invariant: a page is followed only after its checksum has matched. The walk therefore terminates whatever the file
+//! contains.
 //! Invariant: no block counts as free in a file whose header or tables have a form that this module does not know.
 
 use std::cell::{Cell, RefCell};
@@ -178,7 +180,7 @@ fn walk_file(
         file.read(0, &mut header)?;
     }
     if header[FLAGS] & TWO_PHASES == 0 {
-        // redb refuses such a file, or verifies all of it and makes new lists of free pages.
+        // redb either rejects such a file, or verifies all of it and rebuilds its free lists.
         return Ok(false);
     }
     let count = |at| read_le::<4>(&header, at).expect("it is in the header") as u64;

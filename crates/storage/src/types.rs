@@ -172,11 +172,11 @@ pub struct OpenedState {
 /// The size of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sizes {
-    /// Bytes that the file takes on the disk, with its free pages. This is `dbSize` in Status.
+    /// The disk space allocated to the file in bytes, including free pages. This is `dbSize` in Status.
     ///
-    /// This is not the length of the file: its size doubles when it grows, and its unused end takes no space. It is
-    /// never below `live_bytes`, because the system allocates space for a commit only when it writes the data to the
-    /// disk.
+    /// This differs from the file's length, which doubles when the file grows and includes an unallocated tail. The
+    /// value is raised to at least `live_bytes`, because the operating system allocates space for a commit only at
+    /// writeback.
     pub file_bytes: u64,
     /// Bytes of the pages in use. This is `dbSizeInUse` in Status.
     pub live_bytes: u64,
@@ -252,8 +252,8 @@ pub struct FillLimits {
 }
 
 impl FillLimits {
-    /// A commit takes a quarter of redb's write buffer. If the buffer filled up in the middle of a commit, redb would
-    /// write some pages twice. Syncs can be rare, because no sync of a log waits for them.
+    /// The default limits. A commit fills a quarter of redb's write buffer. If the buffer filled up in the middle of a
+    /// commit, redb would write some pages twice. Syncs can be rare, because they do not block any WAL sync.
     pub const DEFAULT: Self = Self {
         commit_bytes: 2 << 20,
         commit_rows: 50_000,

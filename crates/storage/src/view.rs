@@ -215,7 +215,8 @@ impl View {
         self.scan_with(GapCheck::PerLeaf, from, until, visit)
     }
 
-    /// As [`scan`](Self::scan), for all records. It is faster, but notices a missed record only at its end.
+    /// Like [`scan`](Self::scan), but visits all records. It is faster, but detects a missed record only at the end of
+    /// the scan.
     ///
     /// # Errors
     /// As [`scan`](Self::scan).
@@ -235,11 +236,12 @@ impl View {
         if flow.is_break() { Ok(()) } else { self.check_records(count) }
     }
 
-    /// As [`scan`](Self::scan).
+    /// Like [`scan`](Self::scan), but `gap_check` selects how missed records are detected.
     ///
-    /// A leaf that was overwritten by another leaf has valid records, and a walk would jump to their revisions. So
-    /// whenever the walk enters a leaf, the record before it is looked up from the root, and must be the one that the
-    /// walk has left. For the same reason, the walk begins one record before `from` and ends one after the last.
+    /// A leaf that was overwritten with another leaf still holds valid records, so a scan would silently jump to their
+    /// revisions. To detect this, the scan looks up the preceding record from the root whenever it enters a leaf, and
+    /// checks that it is the last record visited. For the same reason, the scan starts one record before `from` and
+    /// ends one record after the range.
     pub(crate) fn scan_with(
         &self,
         gap_check: GapCheck,
@@ -394,10 +396,10 @@ impl View {
         Ok(())
     }
 
-    /// Every row of a table in the order of its keys.
+    /// Returns all rows of a table in key order.
     ///
     /// # Errors
-    /// As [`get`](Self::get), and [`Error::Damaged`] when their number is not the committed one.
+    /// As [`get`](Self::get), and [`Error::Damaged`] if the row count differs from the committed count.
     pub fn rows(&self, table: Table) -> Result<Vec<(Bytes, Bytes)>> {
         let guard = &self.file.guard;
         guard.run(|| {
@@ -419,7 +421,7 @@ impl View {
         })
     }
 
-    /// The highest record.
+    /// Returns the revision of the last record.
     ///
     /// # Errors
     /// As [`get`](Self::get).

@@ -25,11 +25,11 @@ const FIRST_SEGMENT: SegmentName = SegmentName { seq: 0, index: 0 };
 /// Temporary name of the first segment until it is complete.
 const TEMP_NAME: &str = "0.tmp";
 
-/// Creates the first segment with `head` in it, and returns it with the length that is reserved for it. The file gets
-/// its name when it is complete. After an error it is removed, if the disk still allows that.
+/// Creates the first segment, starting with `head`, and returns it with its preallocated length. The file is renamed
+/// into place once it is complete. On error, it is removed if possible.
 ///
-/// The directory may exist already. It may be a volume with files of its file system in it, or a link to another disk.
-/// So it is used as it is, and not replaced.
+/// An existing directory is reused instead of replaced, because it may be a mount point that contains the file system's
+/// own files, or a link to another disk.
 pub(crate) fn first_segment<D: Disk>(
     disk: &D,
     dir: &Path,

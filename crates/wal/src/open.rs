@@ -1,12 +1,12 @@
-//! Opens a log: finds and locks its segments, reads them, and finds the place for the next write.
+//! Opens a WAL: finds, locks and reads its segments, and determines the offset of the next write.
 //!
 //! ```text
-//! list ──> newest segment with index <= mark ──> lock it and all behind it ──> read, chained by checksum
+//! list ──> newest segment with index <= mark ──> lock it and all later ones ─> read, chained by checksum
 //!                                                                                 │
-//!       sync, Wal  <── zero what lies behind the end <── cut a torn write off  <──┘
+//!       sync, Wal  <── zero all bytes after the end  <── truncate a torn write <──┘
 //! ```
-//! Invariant: on success everything that was read is durable: a process that was killed leaves writes in the page cache
-//! that no sync has covered yet, and the member now relies on them.
+//! Invariant: on success, everything that was read is durable. This needs a sync, because a killed process can leave
+//! unsynced writes in the page cache, and the member relies on them from now on.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -193,12 +193,12 @@ fn prepare_tail<D: Disk>(
     Ok(space)
 }
 
-/// The snapshot marks at which the log in `dir` can be opened, in the order in which they were written. A mark is valid
-/// if its index is committed and no entry at or below that index was written after it. A snapshot from the leader
-/// replaces the log, so marks before the last such snapshot are left out. Takes no lock and changes nothing.
+/// Returns the snapshot marks at which the log in `dir` can be opened, in write order. A mark is valid if its index is
+/// committed and no entry at or below that index was written after it. A snapshot from the leader replaces the log, so
+/// marks before the last such snapshot are omitted. Takes no lock and changes nothing.
 ///
 /// # Errors
-/// [`Error::Io`], [`Error::NotFound`], [`Error::Damaged`] unless it is a torn end.
+/// [`Error::Io`], [`Error::NotFound`], or [`Error::Damaged`] for any corruption other than a torn final write.
 pub fn valid_snapshots<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<SnapshotMark>, Error> {
     let (marks, damage) = valid_snapshots_until_damage(disk, dir)?;
     damage.map_or(Ok(marks), Err)
@@ -281,8 +281,8 @@ impl TermHistory {
     }
 }
 
-/// Makes everything durable that [`valid_snapshots`] has read. A process that was killed may have written it without a
-/// sync. A caller that uses a mark before it opens the log needs this first.
+/// Syncs everything that [`valid_snapshots`] has read, since a killed process may have left it unsynced. Call this
+/// before relying on a snapshot mark without opening the log.
 ///
 /// # Errors
 /// [`Error::Io`], [`Error::NotFound`].

@@ -235,8 +235,8 @@ fn entry_fields(data: &Bytes) -> Option<Entry> {
     let index = rest.field(0x18)?;
     let length = if rest.0.is_empty() { 0 } else { rest.field(0x22)? };
     let fits = length == rest.0.len() as u64;
-    // A configuration change always says what it changes; one without data is a hard state whose
-    // type was damaged.
+    // A configuration change always has data. A record that looks like one without data is a hard state with a corrupt
+    // record type.
     let plausible = term > 0 && index > 0 && (length > 0 || kind == EntryKind::Normal);
     (fits && plausible).then(|| Entry {
         term,

@@ -81,8 +81,8 @@ impl<D: Disk> std::fmt::Debug for Wal<D> {
 }
 
 impl<D: Disk> Wal<D> {
-    /// Creates a log in `dir`, which must not contain one. Every segment begins with `metadata`. The first segment gets
-    /// its name when it is complete, so the log exists completely or not at all.
+    /// Creates a log in `dir`, which must not contain one. Every segment begins with `metadata`. The first segment is
+    /// renamed into place once it is complete, so creation is atomic.
     ///
     /// # Errors
     /// [`Error::Exists`], [`Error::Locked`] if another process is creating it, [`Error::Io`].
@@ -121,14 +121,14 @@ impl<D: Disk> Wal<D> {
         Ok(wal)
     }
 
-    /// Opens the log in `dir` to append, and reads what follows the snapshot mark `at`
-    /// (`SnapshotMark::default()` reads a log from its beginning). `at` must be in the log: one of
-    /// [`valid_snapshots`](crate::valid_snapshots); its `conf_state` is not looked at.
+    /// Opens the log in `dir` for appending, and reads the records after the snapshot mark `at`. Pass
+    /// `SnapshotMark::default()` to read from the beginning. `at` must be one of the marks returned by
+    /// [`valid_snapshots`](crate::valid_snapshots). Its `conf_state` is ignored.
     ///
-    /// A torn write at the end is cut off, see [`Contents::repair`].
+    /// A torn write at the end is truncated; see [`Contents::repair`].
     ///
     /// # Errors
-    /// Any but [`Error::Exists`] and [`Error::Poisoned`].
+    /// Any error except [`Error::Exists`] and [`Error::Poisoned`].
     pub fn open(
         disk: D,
         dir: &Path,
@@ -217,12 +217,12 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Removes the segments that are not needed to open at the newest valid durable snapshot mark
-    /// at or below `index`. Does nothing without such a mark, and while segments of an earlier call
-    /// are still being removed. Returns the segments that it removes; a background thread may still be at work on them.
+    /// Finds the newest valid, durable snapshot mark at or below `index`, and removes the segments that are not needed
+    /// to open the log at that mark. Does nothing if there is no such mark, or if an earlier removal is still in
+    /// progress. Returns the removed segments, which a background thread may still be deleting.
     ///
     /// # Errors
-    /// [`Error::Io`], of this call or of an earlier one; the log stays usable.
+    /// [`Error::Io`] from this removal or an earlier one. The log remains usable.
     pub fn release_to(&mut self, index: u64) -> Result<Vec<PathBuf>, Error> {
         self.released = index;
         let valid = index.min(self.durable_commit);

@@ -7,9 +7,9 @@ use etched_mvcc::{Error, Reader, Record, RecordsError, Revision};
 
 /// Reads old events and values for unsynced watchers and for `prev_kv`.
 ///
-/// The catch-up thread calls this without a lock of the hub. [`Hub::notify`](super::Hub::notify) may call
-/// [`EventStore::kv_at`] under the hub's lock, so an implementation must not call the hub. It must already have everything
-/// that the hub was notified of.
+/// The catch-up thread calls this trait without holding the hub's lock. [`Hub::notify`](super::Hub::notify) may call
+/// [`EventStore::kv_at`] with the lock held, so an implementation must not call the hub. The store must already contain
+/// every record that the hub has been notified of.
 pub trait EventStore: Send + Sync {
     /// The last compacted revision; 0 or less when there was none.
     ///

@@ -1,4 +1,4 @@
-//! The watch hub: all watchers, and the events that each stream has not got yet.
+//! The watch hub, which tracks all watchers and the undelivered events of each stream.
 //!
 //! ```text
 //! apply ── notify(records) ──> Hub ──> Outbox of each concerned stream ──> poll_responses (caller)
@@ -14,16 +14,17 @@
 //! watchers read the store in order, and become synced again under the hub's lock.
 //!
 //! Invariants:
-//! 1. Each watcher is offered every matching event once, in revision order, a revision as a whole.
-//! 2. All responses of a stream (created, canceled, events, progress) go through one queue. So a progress response comes
-//!    after all events up to its revision. Only responses to creations and cancellations may pass events in the reserve.
+//! 1. Each watcher is offered every matching event once, in revision order and in whole revisions.
+//! 2. All responses of a stream (created, canceled, events, progress) go through one queue. So a progress response
+//!    comes after all events up to its revision. Only responses to creations and cancellations may overtake events that
+//!    are queued in the reserve, a byte budget shared by all outboxes.
 //! 3. The hub's revision is the last one that was notified. All synced watchers have been offered its events.
-//! 4. An outbox has events of at most twice its limit and two revisions, for any behaviour of the client. Answers to
-//!    the client's requests come in addition, so the caller asks [`Stream::poll_capacity`] before it reads the next
-//!    request. [`Hub::set_reserve`] allows more for all outboxes together, and [`Hub::enable_spill`] also limits the
-//!    memory of large revisions.
+//! 4. However the client behaves, the events in an outbox never exceed twice its limit plus two revisions. Responses to
+//!    the client's requests are not included, so the caller must check [`Stream::poll_capacity`] before reading the
+//!    next request. [`Hub::set_reserve`] adds capacity that all outboxes share, and [`Hub::enable_spill`] also limits
+//!    the memory used by large revisions.
 //!
-//! This crate does not use gRPC, a runtime or a clock. Its callers have the threads and the timers.
+//! This crate does not use gRPC, a runtime or a clock. Callers provide the threads and timers.
 
 mod deliver;
 mod event;

@@ -231,7 +231,8 @@ impl Outbox {
         state.has_overflowed && self.has_reserve(&state)
     }
 
-    /// Returns the revision of the next response if it carries events and the queue extends into the reserve.
+    /// Returns the revision of the next response, if that response carries events and the outbox is using the shared
+    /// reserve because it has exceeded its own limit.
     pub(super) fn lagging_revision(&self) -> Option<i64> {
         let state = self.state.lock();
         match state.queue.front().filter(|_| state.ends_in_reserve())? {

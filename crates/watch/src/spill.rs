@@ -1,11 +1,12 @@
-//! Limits the memory of the large responses that wait for their clients, over all streams.
+//! Limits the total memory used by large undelivered responses across all streams.
 //!
 //! ```text
 //! outbox ──large response──> spill buffer, in memory ──over its budget, oldest first──> a file
 //!                                 └──────────────── chunk by chunk ──> client <───────────┘
 //! ```
-//! An outbox has to take a whole revision of any size. So it keeps only a handle of a large response, and the events can
-//! leave the memory even in the middle of a message. Watchers that get the same events share one entry.
+//! An outbox must accept a whole revision of any size. It therefore holds only a handle to a large response, so that
+//! the events can be moved to disk even while the message is being sent. Watchers that receive the same events share
+//! one entry.
 //!
 //! The catch-up spills responses before each round, so it reads no faster than memory becomes free. No thread waits for
 //! a client. Lock order: hub, outbox, spill buffer.

@@ -30,7 +30,7 @@ const FILL_BYTES: usize = 16 << 10;
 const PARALLEL_MIN: usize = limit(50_000, 8);
 /// Runs of equal words up to this length are sorted by comparing keys.
 const SHORT_RUN: usize = limit(24, 1);
-/// After this many levels of words, whole keys are compared.
+/// Maximum number of eight-byte words to sort by before falling back to comparing whole keys.
 const LEVELS_MAX: usize = limit(8, 1);
 
 /// Maximum number of changes in a chunk.

@@ -53,8 +53,8 @@ pub(crate) enum KeyRange<'a> {
 }
 
 impl<'a> KeyRange<'a> {
-    /// Converts the fields of a request. Without an end there is one key. The end `\0` means that there is no upper
-    /// bound.
+    /// Creates a range from the `key` and `range_end` fields of a request. An empty `range_end` selects a single key,
+    /// and `\0` means that there is no upper bound.
     pub(crate) fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
             [] => Self::One(key),

@@ -1,4 +1,5 @@
-//! A file on a real disk. Only this module has a clock, and it decides only when bytes are read or written.
+//! A file on a real disk. This is the only module that reads a clock, and the clock affects only the timing of reads
+//! and writes.
 //!
 //! ```text
 //! read ──> how long it took ──> ReadTimes: is the page cache cold?

@@ -162,7 +162,8 @@ impl VolumeFile {
         self.file.len().map(Some)
     }
 
-    /// Returns how many of the file's `taken` allocated bytes are known to be free, counted in runs of `run` blocks.
+    /// Returns the number of bytes known to be free among the `taken` bytes allocated to the file. Blocks are counted
+    /// in groups of `run`, and a group that contains a used block counts as used.
     pub(crate) fn free_bytes(&self, taken: u64, run: usize) -> u64 {
         let mut used = 0;
         let mut free = 0;

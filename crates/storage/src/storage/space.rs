@@ -1,15 +1,17 @@
 //! Finds space for a commit, before redb writes anything.
 //!
-//! The store owns its free pages and the file of its margin. What it does with them depends on the volume:
+//! The store controls two kinds of spare space: its free pages and the margin file, which reserves disk space. How it
+//! treats them depends on the volume:
 //!
-//! | the volume | the margin's file | free pages |
+//! | volume | margin file | free pages |
 //! | --- | --- | --- |
-//! | has plenty of space | whole | stay |
-//! | gets short | half; the log can use the rest | become holes, because a large record cannot use single pages |
-//! | was filled by another program | stays | stay |
+//! | has plenty of space | full size | kept |
+//! | is low on space | halved; the WAL can use the rest | become holes, since large records cannot use single pages |
+//! | was filled by another program | kept | kept |
 //!
-//! redb chooses the pages that it writes, and may choose a hole. If the volume has no block for it, the write waits in
-//! `pages/volume`. Then the store frees as many of its own blocks as that write needs, and repeats it at once.
+//! redb chooses which pages to write, and may choose a hole. If the volume has no free block for that page,
+//! `pages/volume` buffers the write. The store then frees as many of its own blocks as the write needs, and retries the
+//! write immediately.
 
 use std::sync::Arc;
 

@@ -162,7 +162,7 @@ fn free_pages_stay_in_place_of_what_half_of_the_margin_lacks() {
     assert_eq!(disk.file().take_steps(), "", "no sync is needed without new holes");
 }
 
-/// Returns the size in pages of each piece that the margin releases for a commit.
+/// Runs a checkpoint with `commit`, and returns the number of pages released each time the margin file shrinks.
 fn pieces(disk: &Disk, storage: &Storage, commit: Commit) -> Vec<u64> {
     disk.get().asked = vec![8 * MIB];
     checkpoint(storage, commit);

@@ -9,7 +9,7 @@ use crate::pages::{ChecksummedBackend, UnchangedPages};
 use crate::trees::{self, BLOCK, PageChecksum};
 use crate::{Commit, Options, Storage};
 
-/// A store with branches, and with a page of several blocks.
+/// Creates a store that has branch pages, and one page that spans several blocks.
 fn store() -> (Disk, Storage) {
     let (disk, storage) = filled(40, 500);
     checkpoint(&storage, adding(40..41, 17_000));

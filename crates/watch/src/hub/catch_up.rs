@@ -8,10 +8,10 @@
 //! finish (hub locked)  responses to the outboxes; watchers that read to the end also get the changes during the
 //!                      round, and are synced; the others go back into the queue or wait for capacity
 //! ```
-//! A round is limited by its [`Budget`]. The hub is locked only at the beginning and at the end. How long that takes
-//! depends on the number of watchers in the round, and not on the records that they read. After a round, a watcher goes
-//! to the end of the queue. But if it got nothing, because other watchers of its stream used up the capacity, it keeps its
-//! place. Then it comes before these watchers in the next round, and the round begins at its first event.
+//! A round is limited by its [`Budget`]. The hub is locked only at the start and end of a round, for a time that
+//! depends on the number of watchers, not on the number of records read. After a round, a watcher moves to the back of
+//! the queue. The exception is a watcher that received nothing because other watchers used up its stream's capacity. It
+//! keeps its position, so it precedes those watchers in the next round, which starts at its first event.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -295,8 +295,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Queues the responses of a watcher, even if its stream has become full during the round. Otherwise, synced watchers
-    /// of the same stream could keep this one from ever getting events.
+    /// Queues the responses of a watcher, even if its stream has become full during the round. Otherwise, synced
+    /// watchers of the same stream could starve this watcher.
     fn deliver(&mut self, served: &mut RoundWatcher, revision: i64, wakes: &mut WakeList) {
         let watcher = self.watchers.get_mut(served.id).expect("a reading watcher exists");
         for events in served.responses.drain(..) {

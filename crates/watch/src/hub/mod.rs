@@ -449,7 +449,7 @@ impl Inner {
         self.resume_progress(stream, id, wakes);
     }
 
-    /// Cancels a watcher whose user lacks a permission. It still gets the events that are queued.
+    /// Cancels a watcher whose user lacks a permission. Events that are already queued are still delivered.
     fn cancel_denied(&mut self, id: Id, reason: &str, wakes: &mut WakeList) {
         let watcher = self.watchers.get(id).expect("a watcher to be canceled exists");
         watcher.outbox.push(self.cancellation(watcher.watch_id, reason), wakes);

@@ -18,10 +18,10 @@ use crate::outbox::{Item, NO_WATCH_ID, Outbox, SpillableResponse, WakeList};
 use crate::slab::Id;
 use crate::watcher::{Cursor, State, WatchOptions, Watcher};
 
-/// A stream of watches. Dropping it ends all of them.
+/// A watch stream. Dropping it cancels all its watches.
 ///
-/// One side of a connection passes the requests ([`Stream::create`], [`Stream::cancel`], [`Stream::progress`]), and the
-/// other side gets the responses ([`Stream::poll_responses`]). Both can have the stream in an `Arc`.
+/// The receiving half of a connection submits requests ([`Stream::create`], [`Stream::cancel`], [`Stream::progress`]),
+/// and the sending half polls for responses ([`Stream::poll_responses`]). They can share the stream through an `Arc`.
 #[derive(Debug)]
 pub struct Stream {
     hub: Hub,
@@ -235,8 +235,8 @@ impl Stream {
         wakes.wake_all();
     }
 
-    /// Called after each progress interval. Queues a progress response for each synced watcher that asked for it and got
-    /// no event since the last call. Does nothing if the stream is full.
+    /// Called after each progress interval. Queues a progress response for each synced watcher that requested progress
+    /// notifications and has received no event since the last call. Does nothing if the stream is full.
     pub fn progress_tick(&self) {
         let mut wakes = WakeList::default();
         {
@@ -344,7 +344,7 @@ impl Drop for Stream {
 }
 
 impl Watcher {
-    /// Whether the watcher got everything up to `current`, and does not wait for a later revision.
+    /// Whether the watcher has received all events up to `current`, and is not waiting for a future revision.
     fn is_up_to_date(&self, current: i64) -> bool {
         self.state == State::Synced && self.start.max(self.seen) <= current
     }
