@@ -2,15 +2,15 @@
 //!
 //! ```text
 //! advance ──> ready ──> entries, term, vote ──> Append ──> (disk) ──> persisted(number) ──> advance ──> ...
-//!                  ├──> messages that may go at once
+//!                  ├──> messages that may be sent immediately
 //!                  └──> messages that wait for the append ──────────────────────────────────┘
 //! ```
-//! These messages go at once: all messages of a leader whose term and vote are on disk, and those messages of a
-//! follower that promise nothing. Forwarded proposals and reads promise nothing. Answers to heartbeats go at once as
-//! long as no term, vote or snapshot waits for the disk, so that a slow disk causes no election.
+//! Two kinds of messages are sent immediately: all messages from a leader whose term and vote are on disk, and follower
+//! messages that promise nothing, such as forwarded proposals and reads. Heartbeat responses are also sent immediately
+//! unless a term, vote or snapshot is waiting to be synced, so that a slow disk does not cause an election.
 //!
-//! raft-rs decides otherwise. It holds back all messages of a follower. It sends all messages of a leader, even of a
-//! sole voter whose new term is not on disk: after a crash that member could lead the same term a second time.
+//! This differs from raft-rs, which delays all follower messages and sends all leader messages immediately. It does so
+//! even for a sole voter whose new term is not on disk, which could lead the same term again after a crash.
 
 use etched_wal::disk::Disk;
 use etched_wal::{Entry, SnapshotMark};

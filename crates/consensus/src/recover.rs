@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn entries_after_the_commit_index_stay_only_while_the_member_is_the_sole_voter() {
-        // Entry 3 is the last one that is known to be committed. After `joins`, there is a second voter.
+        // Entry 3 is the last entry known to be committed. The entry at index `joins` adds a second voter.
         let kept = |is_sole_voter: bool, joins: u64| {
             let mut start = InitialState {
                 hard_state: HardState { term: 1, vote: 1, commit: 3 },

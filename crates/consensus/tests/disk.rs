@@ -161,7 +161,7 @@ fn a_sole_voter_with_a_learner_says_nothing_in_a_term_that_is_not_on_disk() {
     assert!(!group.at(1).drain().is_empty());
 }
 
-/// raft-rs asserts that a leader has everything on disk when it begins.
+/// raft-rs asserts that a member's whole log is persisted when it becomes leader.
 #[test]
 fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
     let mut group = Group::led_by(1, &[1, 2]);

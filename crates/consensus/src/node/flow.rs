@@ -137,7 +137,7 @@ impl Flow {
         opened
     }
 
-    /// Whether `follower` gets no more entries until it answers.
+    /// Whether sending entries to `follower` is paused until it responds.
     pub(crate) fn is_closed(&self, follower: u64) -> bool {
         self.followers.get(&follower).is_some_and(|in_flight| in_flight.is_closed)
     }

@@ -111,7 +111,7 @@ pub struct Node {
     pub(crate) own_removal: Option<RemovedLeader>,
     /// The last leader that was removed while this member followed it.
     pub(crate) removed_leader: Option<Leadership>,
-    /// The last acknowledgement that was sent, or waits for the disk.
+    /// The last acknowledgement, which has either been sent or is waiting for a WAL sync.
     pub(crate) acknowledged: Option<Acknowledgement>,
     /// Outgoing messages, each with the number of the append that must reach the disk before it is sent.
     pub(crate) held_messages: VecDeque<(u64, eraftpb::Message)>,
@@ -129,7 +129,7 @@ pub struct Node {
     vote_sync_ticks: usize,
     /// The entries retained for each follower that is receiving a snapshot.
     pub(crate) snapshot_holds: BTreeMap<u64, SnapshotHold>,
-    /// See [`Self::set_stored`]. It never goes back, and is at most the applied index.
+    /// See [`Self::set_stored`]. This index never decreases, and never exceeds the applied index.
     stored: Option<u64>,
     /// The last index replicated to all members, as reported by the leader.
     replicated: u64,
@@ -248,7 +248,7 @@ impl Node {
         self.after_step();
     }
 
-    /// Handles a message of a peer. The contents of a snapshot must be durable before its message gets here.
+    /// Handles a message from a peer. For a snapshot message, the snapshot's contents must already be durable.
     ///
     /// # Errors
     /// [`InvalidMessage`]. The message then has no effect.

@@ -23,7 +23,7 @@ impl Node {
         self.raw.raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or_default()
     }
 
-    /// Adds the index to a heartbeat, above its [mark](crate::message::MARK).
+    /// Encodes the replicated index in a heartbeat, in the bits above the [mark](crate::message::MARK) bit.
     pub(crate) fn write_replicated_index(&self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             message.reject_hint |= (self.replicated_index() << 1) % NUMBER_MAX;

@@ -1,4 +1,4 @@
-//! Decides which applied entries stay in the log: for slow or absent followers, and for those that get a snapshot.
+//! Decides which applied entries to retain in the log for followers that are slow, offline or receiving a snapshot.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const UNSTORED_BYTES_MAX: usize = 320 << 20;
 /// Time after which a peer's doubled limit is reset.
 const HOLD_LIMIT_TTL: Duration = Duration::from_secs(600);
 
-/// Entries that are kept for a follower that gets a snapshot.
+/// The entries retained for a follower that is receiving a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SnapshotHold {
     held: RetainedEntries,

@@ -102,8 +102,8 @@ impl Apply {
         Ok(())
     }
 
-    /// Returns false while a reader is active below the compact revision, or the compaction is not in the database file
-    /// yet.
+    /// Sweeps one batch of compacted revisions from the index. Returns false if the sweep cannot proceed, either
+    /// because a reader is active below the compact revision or because the compaction is not in the database file yet.
     fn sweep_slice(&mut self) -> bool {
         let started = clock::now();
         let limit = self.member.store.flush.begin_sweep(self.member.reader.compact_revision());

@@ -1,4 +1,5 @@
-//! Writes deletions that no local request caused to the audit log. The keys come from the records of a batch.
+//! Records deletions in the audit log if they were not caused by a local request. The keys are taken from the records
+//! of each batch.
 
 use etched_audit::{Audit, Deletion};
 use etched_mvcc::{Record, Revision};

@@ -344,8 +344,8 @@ impl Apply {
     /// earlier entries, which may contain lease checkpoints, have been applied by now.
     fn promote_lessor(&self, term: u64) {
         let member = &self.member;
-        // The raft thread changes the term before it takes this lock to demote the lessor. So a lessor is never
-        // promoted after that.
+        // The raft thread changes the term before it takes this lock to demote the lessor. Checking the term under the
+        // lock therefore prevents a promotion after the demotion.
         let mut lessor = member.leases.lessor.lock();
         if member.raft.status.leading_term.load(Ordering::Acquire) != term {
             return;

@@ -1,4 +1,4 @@
-//! Logs entries that took long to apply or that apply refused, with etcd's messages and fields.
+//! Logs entries that were slow to apply or failed to apply, with the same messages and fields as etcd.
 
 use std::fmt;
 use std::time::Duration;

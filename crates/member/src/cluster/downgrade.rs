@@ -1,4 +1,4 @@
-//! Validates, begins and cancels a downgrade. `cluster::version_monitor` carries it out.
+//! Validates, enables and cancels downgrades. `cluster::version_monitor` performs the downgrade itself.
 
 use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;

@@ -47,7 +47,7 @@ pub(crate) fn state(state: &MemberState) {
     }
 }
 
-/// Logs a change of the members, before it is made.
+/// Logs a membership change before it is applied.
 pub(crate) fn change(member: &MemberState, change: &Change) {
     let (cluster_id, own) = ids(member);
     let cluster = member.cluster.read().clone();

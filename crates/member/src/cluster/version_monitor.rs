@@ -8,10 +8,10 @@
 //! ```
 //! The cluster version is the lowest version of its members. During a downgrade it is the target version, so that
 //! members of that version may join. The downgrade ends when all members have the target version, or when it is
-//! cancelled. The version of the stored data follows the cluster version. This module changes it by log entries only.
+//! cancelled. The storage version follows the cluster version, which this module changes only through log entries.
 //!
-//! A member with the gate `HoldClusterVersion` tells the other members that it runs the cluster's version. So no leader
-//! raises that version, whether it is etcd or etched, and whether it has the gate or not.
+//! A member with the `HoldClusterVersion` gate reports the cluster version as its own version. No leader will then
+//! raise the cluster version, whether that leader runs etcd or etched, with or without the gate.
 
 use std::time::Duration;
 

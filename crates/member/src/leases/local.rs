@@ -1,4 +1,4 @@
-//! Renews leases with the lessor of this member, if it leads.
+//! Renews leases in the local lessor when this member is the leader.
 
 use std::time::Duration;
 

@@ -32,7 +32,8 @@ pub async fn run(member: Arc<MemberState>, number: usize) {
 pub async fn run_on_demand(member: Arc<MemberState>, number: usize) {
     let mut last = None;
     loop {
-        // A thread that wakes late has not read its connections yet. So its first pulse keeps the limit that it was given.
+        // A thread that wakes late has not read its connections yet, so its first pulse keeps the expiry limit set by
+        // the thread that woke it.
         last = pulse(&member, number, true, last).await.woken.await.ok();
     }
 }

@@ -43,8 +43,8 @@ pub struct Renewed {
     pub id: i64,
     /// 0 if there is no such lease.
     pub ttl: i64,
-    /// The revision of the store before the renewal. So a client cannot believe that a lease still existed after a
-    /// later revision that revoked it.
+    /// The store's revision before the renewal. A later revision could make the client believe that the lease still
+    /// existed after the revision that revoked it.
     pub revision: i64,
 }
 
@@ -157,10 +157,10 @@ impl Renewals {
         self.submit((from..self.waiting.len()).filter(is_open), false);
     }
 
-    /// Waits for the next responses, and adds them to `responses`. A call that is dropped loses nothing.
+    /// Waits for the next responses, and appends them to `responses`. This method is cancel safe.
     ///
     /// # Errors
-    /// The error of the next renewal. It ends the stream.
+    /// Returns the next renewal's error, which ends the stream.
     pub async fn next(&mut self, responses: &mut Vec<Renewed>) -> Result<(), Error> {
         let mut received = None;
         loop {

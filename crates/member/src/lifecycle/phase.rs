@@ -88,7 +88,7 @@ pub enum Transition {
     /// The store and the log are open.
     Opened,
     Published,
-    /// An impairment holds, or no longer holds.
+    /// Sets or clears an impairment.
     Set(Impairment, bool),
     Stop(StopReason),
 }

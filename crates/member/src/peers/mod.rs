@@ -260,8 +260,8 @@ pub fn connect(state: &MemberState, remotes: &[Member]) {
     }
 }
 
-/// Transfers the leadership to the member `to`, and waits until it leads. Returns false if that takes longer than
-/// `wait`.
+/// Transfers leadership to member `to`, and waits until that member is the leader. Returns false if this takes longer
+/// than `wait`.
 pub async fn transfer_leadership(member: &MemberState, to: u64, wait: Duration) -> bool {
     let from = member.leader().map_or(0, MemberId::get);
     let began = tokio::time::Instant::now();

@@ -1,16 +1,16 @@
-//! Receives a leader's snapshot, makes a new store of it, and installs this store at the next start.
+//! Receives a snapshot from the leader, builds a new store from it, and installs that store on restart.
 //!
 //! ```text
 //! Transport ── rows, or etcd's database ──> thread ──> new store: snap/<index>.snap.db ──> raft ──> mark in the log ──> restart
 //! start: the log's newest mark is above the store, and its file is there ── rename ──> store
 //! ```
 //! A member that needs a snapshot is far behind, so its data is out of date. It restarts on the new store within the
-//! same process, because it would be harder to replace all data under its readers
-//! (`docs/decisions/0034-restart-after-a-received-snapshot.md`). After a crash at any step, the next start uses the old
-//! store or does the next step.
+//! same process, because that is simpler than replacing all data while readers are using it
+//! (`docs/decisions/0034-restart-after-a-received-snapshot.md`). After a crash at any step, startup either uses the old
+//! store or resumes with the following step.
 //!
-//! Invariant: the store is at the same index as the message that raft gets. raft sends the entries after this index
-//! next. If the store already had one of them, it would be applied twice.
+//! Invariant: the new store's index equals the index in the snapshot message passed to raft. Raft continues with the
+//! entries after that index, so any such entry already in the store would be applied twice.
 
 use std::cell::Cell;
 use std::io;
@@ -67,11 +67,11 @@ pub fn discard(member: &Arc<MemberState>, disk: impl Disk, index: u64) {
     }
 }
 
-/// Receives a snapshot, and makes a complete and synced store of it at `mark`. The work is done on another thread.
-/// After that, the caller passes the snapshot message to raft, or calls [`discard`].
+/// Receives a snapshot, and builds a complete, synced store at `mark` from it on a separate thread. The caller must
+/// then pass the snapshot message to raft, or call [`discard`].
 ///
 /// # Errors
-/// Why there is no new store.
+/// Returns an error if the store could not be built.
 pub async fn receive(
     member: &Arc<MemberState>,
     mark: SnapshotMark,
@@ -130,7 +130,7 @@ pub struct IncomingSnapshot {
 }
 
 impl IncomingSnapshot {
-    /// The next piece, if there is one.
+    /// Blocks until the next chunk arrives. Returns `None` at the end of the snapshot.
     fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         self.chunks.blocking_recv().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
@@ -168,14 +168,14 @@ impl<D: Disk> StoreBuilder<'_, D> {
         v2_store: &[u8],
         incoming: IncomingSnapshot,
     ) -> io::Result<()> {
-        // Two snapshots can arrive at the same time: a leader that sends one again has given up the first one, but this
-        // member may not know that yet.
+        // Two snapshots can be in progress at once: a leader that resends a snapshot has abandoned the first transfer,
+        // but this member may not have noticed yet.
         static RECEIPTS: AtomicU64 = AtomicU64::new(0);
         let receipt = RECEIPTS.fetch_add(1, Ordering::Relaxed);
         let database = directory.join(format!("{TEMP_PREFIX}{:016x}.{receipt}", mark.index));
         let store = database.with_added_extension("store");
-        // The store is complete before raft gets the message. Once the log has a mark for it, no start would succeed
-        // without it.
+        // Complete the store before passing the message to raft. Once the WAL contains the snapshot mark, startup fails
+        // without this store.
         let made = self
             .fill(incoming, &database, &store, mark, v2_store)
             .map_err(io::Error::other)

@@ -94,7 +94,7 @@ pub fn announced_mark(message: &Message) -> Option<SnapshotMark> {
     Some(SnapshotMark { index, term, conf_state: at.conf_state.clone() })
 }
 
-/// Makes the snapshot and passes it to the transport, on a thread of its own.
+/// Encodes the snapshot and passes it to the transport. Runs on a dedicated thread.
 pub(super) fn send(member: &MemberState, mut message: Message, view: &View) {
     etched_system::lower_priority();
     let (to, Some(transport)) = (message.to(), member.peers.transport()) else { return };

@@ -30,10 +30,10 @@ pub(super) struct Waits {
     committed: Duration,
     /// The last read index. It reveals commits that are missing from the local log.
     read_index: u64,
-    /// The index that must be applied to recover from an impairment. This is the next read index, or `u64::MAX` until
-    /// it arrives.
+    /// The member counts as recovering until it has applied this index. It is the first read index received after the
+    /// impairment, or `u64::MAX` while that read index is pending.
     recovers_at: u64,
-    /// Set by a tick, and while an impairment holds.
+    /// Whether the impairments must be re-evaluated. Set on each tick, and while any impairment is active.
     needs_update: bool,
 }
 

@@ -24,7 +24,7 @@ use crate::store::flush::deletions::{GUARANTEED_TOMBSTONE_BYTES, lease_reserve, 
 /// per this many of them.
 const UNAPPLIED_PER_PAUSE: u64 = 2000;
 
-/// The longest wait for the lessor. Apply holds it for longer while it revokes a lease with very many keys.
+/// Timeout for acquiring the lessor lock. Apply holds the lock for longer when it revokes a lease with very many keys.
 const LESSOR_LOCK_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// The state of the leader's passes over its leases.

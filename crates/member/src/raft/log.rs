@@ -147,8 +147,8 @@ impl<D: Disk> Log<D> {
         self.shared_log.waiting_bytes.store(waiting_bytes, Ordering::Relaxed);
     }
 
-    /// Writes and syncs `append` after all earlier ones. After that, the inbox gets [`Event::Persisted`], or
-    /// [`Event::Failed`].
+    /// Queues `append` to be written and synced after all earlier appends. The result arrives in the inbox as
+    /// [`Event::Persisted`] or [`Event::Failed`].
     pub(super) fn append(&self, append: Append) {
         self.shared_log.waiting_bytes.fetch_add(bytes(&append), Ordering::Relaxed);
         self.shared_log.member.metrics.log_times.begin_write(clock::now());

@@ -1,13 +1,13 @@
-//! Proposes requests again that were lost with a leader or with a connection.
+//! Retries proposals that were lost in a leader change or with a connection.
 //!
 //! ```text
 //! proposed in term T ──> applied: the client is answered
 //!                   ├──> an entry of a later term is applied first: it is lost, and proposed again
-//!                   └──> the connection to the leader is new: it is sent again, and the leader takes it once
+//!                   └──> the member reconnects to the leader: it is resent, and the leader drops duplicates
 //! ```
-//! This holds only for [bound](etched_consensus::Binding) proposals whose clients still wait. Membership changes and the
-//! leader's revocations of expired leases are never repeated. After a snapshot the member restarts without its waiting
-//! clients, because the snapshot does not show which requests it has.
+//! This applies only to [bound](etched_consensus::Binding) proposals whose clients are still waiting. Membership
+//! changes and the leader's revocations of expired leases are never retried. After receiving a snapshot, the member
+//! restarts and drops its waiting clients, because the snapshot does not reveal which requests it includes.
 
 use etched_consensus::Proposed;
 use etched_wal::disk::Disk;

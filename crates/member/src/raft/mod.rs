@@ -221,7 +221,7 @@ impl<D: Disk> RaftThread<D> {
         self.advance(clock::now())
     }
 
-    /// Handles `events` and everything that follows from them, and empties the list.
+    /// Drains and handles `events`, and performs all resulting work.
     ///
     /// # Errors
     /// [`Fatal`]: the process must stop.
@@ -396,7 +396,7 @@ impl<D: Disk> RaftThread<D> {
         if term == 0 && led_in != 0 {
             self.leadership_check = None;
             self.member.leases.lessor.lock().demote();
-            // Clients that wait for the end of a lease ask the new leader now.
+            // Wake the clients that are waiting for a lease revocation, so that they query the new leader.
             self.member.leases.revoked.notify_waiters();
         }
         self.member.raft.leader_changed.notify_waiters();

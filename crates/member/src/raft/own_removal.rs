@@ -39,7 +39,7 @@ impl<D: Disk> RaftThread<D> {
         change.kind == ConfChangeKind::RemoveNode && change.node_id == self.member.member_id
     }
 
-    /// Ends a removed member as soon as another member knows of the removal, or when that takes too long.
+    /// Stops a removed member once another member has confirmed the removal, or after a timeout.
     pub(super) fn finish_own_removal(&mut self) {
         let is_known = self.member.lifecycle.phase().stop_reason() == Some(StopReason::Removed);
         let limit = CONFIRMATION_TIMEOUT.max(3 * self.member.config.election_timeout);

@@ -61,10 +61,10 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    /// Checks the local log against what peers know this member to have applied. Called before the start.
+    /// Checks before startup that the local log reaches the index that peers have seen this member apply.
     ///
     /// # Errors
-    /// The local log ends before that index, so the data is an older copy.
+    /// Fails if the local log ends before that index, which means that the data is a stale copy.
     pub fn check_no_lost_entries(&self, survey: &Survey) -> Result<(), Fatal> {
         let history = self.member.history();
         let applied = survey.applied_by(self.member.as_caller(), &history);

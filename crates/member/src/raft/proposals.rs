@@ -1,12 +1,12 @@
-//! Decides which proposals get into the next batch.
+//! Decides which proposals enter the next batch.
 //!
 //! ```text
 //! own clients ──> waiting (new data) ──memory and log have space──> next batch ──> raft
 //!             └──> deletions, alarms ... ───────────────────────────^
 //! other members ──> raft, or held until this member can take them
 //! ```
-//! A proposal waits for a leader, for the log, for apply and for the flusher. It is dropped when its client has given
-//! up.
+//! A proposal may have to wait for a leader, or for the log, apply or the flusher to catch up. It is dropped if its
+//! client stops waiting.
 
 use std::sync::atomic::{Ordering, fence};
 
@@ -119,8 +119,8 @@ impl<D: Disk> RaftThread<D> {
         if self.node.syncs_inline() {
             self.node.propose(self.next_batch.drain(..).map(|(_, data)| data))?;
         } else if !self.propose_batch()? {
-            // The leadership is being transferred. The next leader gets these proposals, except revocations of leases
-            // that have expired here: the next leader gives all leases their full time again.
+            // A leadership transfer is in progress. Keep these proposals for the next leader, except for revocations of
+            // expired leases, because a new leader restarts the TTL of every lease.
             self.drop_abandoned();
             let waiters = &self.waiters;
             self.next_batch

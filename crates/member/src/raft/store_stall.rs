@@ -56,7 +56,7 @@ impl<D: Disk> RaftThread<D> {
         let apply = self.store_stall.apply.stalled_for(self.applied, self.last_committed, now);
         let flusher = self.store_stall.flusher.stalled_for(self.stored, self.applied, now);
         let network = longest_network_stall(&self.member.leases, &self.member.lifecycle);
-        // One entry may take seconds on every member. So apply gets as much time as a client waits.
+        // A single entry may take seconds to apply on every member, so allow apply the full request timeout.
         let timeout = self.member.config.request_timeout();
         let what = if apply >= timeout {
             "apply"

@@ -1,9 +1,9 @@
-//! Finds damaged and diverged data, and repairs them. All rules of repair are below this module.
+//! Detects and repairs corrupt or diverged data. All repair logic is in this module and its submodules.
 //!
 //! - [`evidence`]: the marker files, the protocol, and what a member knows about damage, histories and removals.
-//! - [`running`]: a running member compares its data, and helps others.
-//! - [`standby`]: a member that does not run waits, or replaces its data.
-//! - [`corruption`]: etcd's own checks of hashes.
+//! - [`running`]: how a running member compares its data with its peers, and helps to repair them.
+//! - [`standby`]: how a member that is not running waits or replaces its data.
+//! - [`corruption`]: etcd's hash-based corruption checks.
 //!
 //! The crates `api` and `server` only connect these to sockets.
 

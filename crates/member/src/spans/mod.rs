@@ -74,7 +74,7 @@ impl Tracer {
         Self { calls, operations, samples_roots }
     }
 
-    /// Begins the span of a gRPC call that came to `address`. None when the call is not sampled.
+    /// Starts the span of a gRPC call received on `address`. Returns `None` if the call is not sampled.
     pub fn begin(
         &self,
         method: &'static str,
@@ -345,7 +345,7 @@ impl Spans {
         self.tracer.build_with_context(builder, &parent_context(&self.call))
     }
 
-    /// The span that gets the events.
+    /// Returns the span to which events are added.
     fn current(&mut self) -> &mut Span {
         self.operation.as_mut().unwrap_or(&mut self.call)
     }

@@ -66,7 +66,7 @@ impl Threads {
         Ok(())
     }
 
-    /// Waits until all threads have ended, and logs panics. To be called after the member was told to stop.
+    /// Joins all threads, and logs any panics. Call this after signalling the member to stop.
     pub fn join(&self) {
         let threads = std::mem::take(&mut *self.running.lock());
         for thread in threads {

@@ -1,7 +1,7 @@
 //! The settings of a member, with their defaults.
 //!
-//! The command checks etcd's flags and makes a [`Config`] from them. A program that contains a member makes its own
-//! [`Config`]. Nothing in this file checks the values.
+//! The server binary validates etcd's flags and builds a [`Config`] from them. A program that embeds a member builds
+//! its own [`Config`]. This module does not validate the values.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -280,8 +280,8 @@ pub struct Config {
     pub host_whitelist: Option<Vec<String>>,
     /// Users, passwords and tokens.
     pub auth: AuthConfig,
-    /// The password of the root user: 1 to 72 bytes. With it, the member of a new store creates this user and enables
-    /// authentication before it serves clients.
+    /// The root user's password, 1 to 72 bytes long. If it is set and the store is new, the member creates the root
+    /// user and enables authentication before serving clients.
     pub root_password: Option<RootPassword>,
     /// Raise the limit of open files of this process to the maximum that the system allows, as etcd does.
     pub raise_open_files: bool,

@@ -73,7 +73,7 @@ pub(crate) enum Prepared {
     Refused(Error),
 }
 
-/// Everything the threads of a member share. Code that needs only some parts takes these as its arguments.
+/// The state shared by all threads of a member. Code that needs only some of the fields takes those as arguments.
 pub struct MemberState {
     pub config: Config,
     pub member_id: u64,

@@ -1,8 +1,8 @@
-//! Proposes compactions, and avoids those that would damage members of etcd.
+//! Proposes compactions, avoiding revisions at which a compaction would corrupt etcd members.
 //!
 //! If one revision deletes a key and puts it again, etcd loses the put in a compaction at that revision, and exits when
-//! the key is read. A transaction with a deletion up to the end of all keys can do this. etched keeps the put, but
-//! other members may run etcd. So in a cluster with other members, etched proposes such a compaction at a lower
+//! the key is read. A transaction with an open-ended range deletion can create such a revision. etched keeps the put,
+//! but other members may run etcd. In a multi-member cluster, etched therefore proposes such a compaction at a lower
 //! revision (see [`Reader::safe_compact_revision`](etched_mvcc::Reader::safe_compact_revision)).
 
 use etched_apply::error::Error;

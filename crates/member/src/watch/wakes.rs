@@ -1,14 +1,14 @@
-//! Wakes watch streams, all those of one network thread together.
+//! Wakes watch streams in batches, one batch per network thread.
 //!
 //! ```text
 //! raft thread, catch-up ── wakers of a batch ──> list of each thread ──one wake-up──> StreamWakers::run there
 //! ```
-//! [`StreamWakers::run`] wakes the streams on their own thread. So all of them run before the connections that they
-//! write to, and a connection sends the events of all its streams in one write. If another thread woke them, the
-//! connection would run after each stream.
+//! [`StreamWakers::run`] wakes the streams from the thread that owns them. They therefore all run before their
+//! connections do, and each connection sends the events of all its streams in a single write. If they were woken from
+//! another thread, the connection would run after each stream.
 //!
 //! The catch-up thread also waits until the network threads have served its streams ([`StreamWakers::wake_and_wait`]).
-//! Its pace depends on that.
+//! This wait throttles the catch-up.
 
 use std::task::Waker;
 use std::time::{Duration, Instant};
@@ -47,8 +47,8 @@ impl StreamWakers {
         self.enqueue(wakes, false);
     }
 
-    /// Wakes streams, and blocks until their threads have served them and all earlier ones. Blocks at most for `limit`,
-    /// because a thread may have ended.
+    /// Wakes streams, and blocks until the network threads have served them and all previously woken streams. Times out
+    /// after `limit`, because a thread may have exited.
     pub(crate) fn wake_and_wait(&self, wakes: WakeList, limit: Duration) {
         let deadline = Instant::now() + limit;
         self.enqueue(wakes, true);

@@ -32,7 +32,7 @@ const SUCCESSOR_LATENESS_MAX: Duration = Duration::from_millis(20);
 const OFFERED_ROUNDS: u32 = 2;
 /// Rounds after which an offer request, an offer or a successful probe expires.
 const STALE_ROUNDS: u32 = 2;
-/// Rounds without probes after a quorum has answered them.
+/// Number of rounds to wait before probing again after a quorum has responded to a probe.
 const PROBE_COOLDOWN_ROUNDS: u32 = 3;
 /// Number of rounds for which a member does not campaign after resigning. It may have the longest log, and would
 /// otherwise win again.

@@ -29,7 +29,8 @@ use crate::state::member::MemberState;
 /// The path at the leader's peer URLs. Its response is `true` or `false`.
 pub const PATH: &str = "/auth/rights";
 
-/// A call waits this long for its member to catch up before it asks the leader, so that healthy members send no requests.
+/// How long a call waits for the local member to catch up before querying the leader. The delay keeps healthy members
+/// from sending such queries.
 const ASK_AFTER: Duration = Duration::from_millis(250);
 
 /// The body of a request.

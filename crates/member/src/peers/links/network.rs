@@ -17,8 +17,8 @@ pub trait Network: Send + Sync {
     /// raft thread later receives [`Event::SnapshotSent`](crate::raft::interface::event::Event::SnapshotSent).
     fn send_snapshot(&self, message: Message, view: Arc<View>) -> bool;
 
-    /// Sends a member a probe that is larger than any packet. Unless it gets lost, the raft thread gets
-    /// [`Event::Probed`](crate::raft::interface::event::Event::Probed) later.
+    /// Sends a member a probe that is too large for a single packet. Unless the probe is lost, the raft thread later
+    /// receives [`Event::Probed`](crate::raft::interface::event::Event::Probed).
     fn probe_large(&self, _id: u64) {}
 
     /// Returns the time since which the peer has been continuously connected.

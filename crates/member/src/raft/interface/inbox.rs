@@ -1,6 +1,7 @@
-//! The queue of a thread that works in batches: the raft thread, the log thread, or the apply thread.
+//! The event queue of a thread that works in batches: the raft, log or apply thread.
 //!
-//! Many threads add events, and the consumer takes all of them at once. While it works, the next batch collects.
+//! Many threads push events, and the consumer takes all queued events at once. The next batch accumulates while it
+//! processes them.
 
 use std::task::Waker;
 use std::time::Instant;
@@ -88,7 +89,7 @@ impl<E> Inbox<E> {
         }
     }
 
-    /// Wakes a task as soon as there are events. That may be at once.
+    /// Wakes `waker` when an event is pushed, or immediately if events are already queued.
     pub(crate) fn wake_on_event(&self, waker: &Waker) {
         let mut queue = self.queue.lock();
         if queue.events.is_empty() {

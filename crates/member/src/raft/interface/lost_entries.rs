@@ -1,7 +1,8 @@
 //! Stops a member whose log lacks entries that it has acknowledged, and keeps it from starting again.
 //!
-//! Such a member could vote for a candidate that lacks acknowledged writes. Only the other members notice the
-//! loss, and only until they restart. So a file in the directory of the log records it for later starts.
+//! Such a member could vote for a candidate that lacks acknowledged writes. Only its peers can detect the loss, and
+//! only until they restart. The member therefore records the loss in a file in the WAL directory, which later startups
+//! check.
 
 use std::io;
 use std::path::Path;

@@ -75,7 +75,8 @@ enum CheckError {
     Unreadable(String),
 }
 
-/// If the gate is on: compares the store with those of the other members before it is served.
+/// Compares the local store with those of the other members before serving clients, if the `InitialCorruptCheck` gate
+/// is enabled.
 ///
 /// # Errors
 /// [`StartError::NoHash`]: the store cannot be read; [`StartError::Inconsistent`].
@@ -190,7 +191,7 @@ pub async fn run_compact_hash_checks(member: Arc<MemberState>, mut stop: watch::
     }
 }
 
-/// Compares the hashes of compactions, from the newest one down to one that all members know.
+/// Compares compaction hashes, newest first, until it reaches a compaction for which all members have a hash.
 async fn check_compactions(member: &MemberState, progress: &mut CompactionProgress) {
     let mut hashes = member.reader.compaction_hashes();
     hashes.retain(|hash| hash.revision > progress.checked);
@@ -250,8 +251,8 @@ async fn check_compactions(member: &MemberState, progress: &mut CompactionProgre
 async fn check(member: &Arc<MemberState>) -> Result<(), CheckError> {
     let CurrentHash { hash: first, has_live_keys: comparable } = hash_on_thread(member).await?;
     let results = peer_hashes::fetch_all(member, first.revision).await;
-    // This goes through the raft thread even if this member is the only voter. After it, this member has applied
-    // everything that a learner had applied when it answered.
+    // Go through the raft thread even if this member is the only voter. Once the read completes, this member has
+    // applied everything that any learner had applied when it responded.
     let read = member.raft.mailbox().read_index(member.config.request_timeout()).await;
     read.map_err(|error| CheckError::Temporary(error.status().1.to_owned()))?;
     let second = hash_on_thread(member).await?.hash;

@@ -62,7 +62,7 @@ pub enum Status {
     Standby(Standby),
 }
 
-/// A process that waits for a repair, or for its cluster.
+/// The status of a process that is waiting for a repair or for its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Standby {

@@ -1,4 +1,5 @@
-//! What a member does before it runs: it surveys its peers, and waits for a repair, for its cluster or for an operator.
+//! The standby phase, in which a member that is not yet running surveys its peers, and waits for a repair, its cluster
+//! or an operator.
 //!
 //! ```text
 //! files, finding ──> survey ─┬─ a damaged store ──> store: take that of another member ─────┬─> start
@@ -6,8 +7,8 @@
 //!                      │     └─ sound data ───────> sound: is it of the cluster that runs? ─┘     │
 //!                      └────────────────────────────── wait ──────────────────────────────────────┘
 //! ```
-//! Each round decides from the current files and responses, so the member proceeds once the reason for waiting is gone.
-//! [`StandbyHost`] provides the ports and threads. The server and the simulator both implement it.
+//! Each round re-evaluates the current files and peer responses, so the member proceeds once the reason for waiting is
+//! gone. [`StandbyHost`] provides the ports and threads. The server and the simulator both implement it.
 
 mod endpoints;
 mod first_start;

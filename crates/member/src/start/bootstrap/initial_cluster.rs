@@ -1,10 +1,10 @@
-//! The first start of a member without data: it makes a new cluster with others, or joins an existing one.
+//! The first start of a member without data, which either forms a new cluster or joins an existing one.
 //!
 //! ```text
-//! new:      --initial-cluster ──> ids from URLs and token ──> one log entry a member, the same on each of them
-//! existing: --initial-cluster ──> members of the cluster, asked for at their peer URLs ──> ids from there, no entry
+//! new:      --initial-cluster ──> ids from URLs and token ──> one log entry per member, identical on all members
+//! existing: --initial-cluster ──> member list, fetched from the peer URLs ──> ids from that list, no log entries
 //! ```
-//! A member with data finds its cluster there. It uses this module only if its first start was interrupted.
+//! A member with data reads the membership from that data. It uses this module only if its first start was interrupted.
 
 use etched_cluster::initial::ClusterState;
 use etched_cluster::member::Member;
@@ -85,7 +85,8 @@ impl InitialCluster {
     }
 }
 
-/// Sorted peer URLs of all other configured members. A member that joins a cluster asks them about it.
+/// Returns the sorted peer URLs of all other configured members. A joining member fetches the membership from these
+/// URLs.
 pub fn remote_peer_urls(config: &Config) -> Vec<String> {
     let others = config.first_members().into_iter().filter(|member| member.name != config.name);
     let mut urls: Vec<String> = others.flat_map(|member| member.peer_urls).collect();

@@ -312,11 +312,11 @@ impl<D: Disk> OpenLog<D> {
         saved
     }
 
-    /// Makes this member the only one of its cluster. Drops entries that may not be committed, and adds entries that
-    /// remove all other members, as if the cluster had agreed. `cluster` is the one in the store.
+    /// Makes this member the sole member of its cluster. Drops entries that may be uncommitted, and appends entries
+    /// that remove all other members, as if the cluster had committed them. `cluster` is the membership in the store.
     ///
-    /// The operator does this when the other members are lost for good. If one of them still runs, there are two
-    /// clusters.
+    /// This is meant for when the other members are permanently lost. If any of them is still running, the result is
+    /// two separate clusters.
     fn force_new(&mut self, config: &Config, mut cluster: Cluster) -> Result<(), StartError> {
         let id = self.member_id;
         let peer_urls = config.advertise_peer_urls.clone();

@@ -56,8 +56,8 @@ pub fn open_storage<D: Disk>(
         takeover::take_over(disk, &paths, config.max_learners, open)?.unzip();
     let names = disk.list(directory).map_err(io_error("open"))?;
     let is_there = names.iter().any(|name| paths.store.ends_with(name));
-    // A snapshot mark above 0 means that there was a store, and that the log may not have all of its data. Then a
-    // missing store is an error. This reads the whole log, so it is done only if the store is missing.
+    // A snapshot mark above 0 means that a store existed, and that the log may no longer contain all its data. In that
+    // case a missing store is an error. The check reads the whole log, so it runs only if the store is missing.
     let create = !is_there
         && (!etched_wal::exists(disk, &paths.wal)? || {
             let marks = etched_wal::valid_snapshots(disk, &paths.wal)?;

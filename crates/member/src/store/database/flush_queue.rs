@@ -73,7 +73,7 @@ pub struct FlushQueue {
 struct State {
     /// Complete steps.
     full: VecDeque<FlushStep>,
-    /// The step that gets new changes.
+    /// The step to which new changes are added.
     open: FlushStep,
     /// Records that are in the file now, so that their memory can be freed.
     freed: Vec<FlushedRecords>,
@@ -211,8 +211,8 @@ impl FlushQueue {
         }
     }
 
-    /// Asks for a commit of all waiting changes. The receiver gets a message when they are in the file, or an error if
-    /// the flusher has ended.
+    /// Requests a commit of all queued changes. The receiver completes once they are in the database file, or fails if
+    /// the flusher has exited.
     pub fn commit_now(&self) -> oneshot::Receiver<()> {
         let (done, wait) = oneshot::channel();
         let mut state = self.state.lock();

@@ -20,7 +20,7 @@ pub const WAITING_MAX: usize = 1_000_000;
 /// Maximum number of records per batch. A larger sweep is split into several batches, two of which may be queued at
 /// once.
 const BATCH_MAX: usize = WAITING_MAX / 2;
-/// Records that one commit removes. That takes a few milliseconds of CPU time.
+/// Number of records removed per commit. Removing them takes a few milliseconds of CPU time.
 pub const SLICE: usize = 1_000;
 
 type Row = (Table, Bytes, Option<Bytes>);

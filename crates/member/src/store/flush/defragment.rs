@@ -32,8 +32,8 @@ const THROTTLED_STEPS_FACTOR: u64 = 6;
 
 /// Bytes by which the replaced file shrinks in one step. A step keeps the disk busy for a few milliseconds.
 const SHRINK_BYTES: u64 = 8 << 20;
-/// The longest wait for other processes that read the replaced file. After that, the system frees the whole file at once when its last
-/// reader is done.
+/// How long to wait for other processes that are reading the replaced file. After this timeout, the operating system
+/// frees the whole file at once when the last reader closes it.
 const READERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two checks for readers.
 const READERS_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -144,8 +144,8 @@ fn copy_in_steps(raft: &RaftHandle, store: &Store, is_manual: bool) -> Result<Re
     Ok(copy.finish(|| store.sync_commit(store.storage.applied().index))?)
 }
 
-/// Shrinks the replaced file step by step, with pauses, and frees it. Waits for other processes, but not for long. If
-/// another file is still shrinking, this one is freed at once, because otherwise many calls could leave many threads.
+/// Frees the replaced file by truncating it in throttled steps. Waits a limited time for readers in other processes. If
+/// another file is still being truncated, frees this file at once, so that repeated calls do not accumulate threads.
 fn shrink(raft: &RaftHandle, store: &Store, mut old: RetiredFile) {
     // Wait until all views are dropped. Otherwise the thread that drops the last one, possibly a network thread, would
     // free the file. The wait is bounded, because each view has a time limit.

@@ -79,8 +79,8 @@ impl Flusher {
         Ok(())
     }
 
-    /// Removes records that earlier steps made unnecessary, and makes checkpoints until they free nothing more. Returns
-    /// whether anything was freed.
+    /// Removes records that earlier steps made obsolete, and writes checkpoints until they free no more space. Returns
+    /// whether any space was freed.
     fn free_space(&mut self) -> Result<bool, StorageError> {
         self.member.store.flush.take_dropped(&mut self.removals);
         let mut has_freed = false;

@@ -118,10 +118,10 @@ impl Flusher {
         left
     }
 
-    /// Runs until `Store::stop_flusher`, and ends with a checkpoint.
+    /// Runs until `Store::stop_flusher` is called, and then writes a final checkpoint.
     ///
     /// # Errors
-    /// The database file failed: the process must stop. The log still holds everything.
+    /// Returns a storage error, after which the process must stop. All data is still in the WAL.
     pub fn run(mut self) -> Result<(), StorageError> {
         let result = self.write_until_stopped();
         self.member.store.flush.close();
@@ -272,8 +272,8 @@ impl Flusher {
         commit.removed = self.removals.take(most, &mut commit.rows);
     }
 
-    /// Writes a step. Returns false if the raft thread has ended. Then the flusher ends too, and the next start applies
-    /// the log again.
+    /// Writes a step. Returns false if the raft thread has exited, in which case the flusher exits too, and the next
+    /// startup replays the log.
     fn commit(
         &mut self,
         mut step: FlushStep,

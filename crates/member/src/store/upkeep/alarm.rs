@@ -57,7 +57,7 @@ impl Countdown {
         self.since = None;
     }
 
-    /// Whether there has been space for long enough. After that, the wait begins again.
+    /// Returns true once space has been continuously available for `self.wait`, and then restarts the timer.
     fn poll_elapsed(&mut self, now: Instant, has_space: bool) -> bool {
         self.since = has_space.then(|| self.since.unwrap_or(now));
         self.since.take_if(|since| now >= *since + self.wait).is_some()

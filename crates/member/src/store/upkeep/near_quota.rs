@@ -18,7 +18,7 @@ use super::alarm;
 const FREE_QUOTA_DIVISOR: u64 = 5;
 /// A step counts as ineffective if it frees less than the quota divided by this value.
 const LITTLE_DIVISOR: u64 = 100;
-/// The wait after a failed compaction, and after a round that has not ended NOSPACE. It doubles each time.
+/// Initial delay after a failed compaction, or after a round that did not clear NOSPACE. It doubles each time.
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
