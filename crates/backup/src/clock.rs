@@ -55,7 +55,7 @@ impl PieceOrder {
         Self { pieces }
     }
 
-    /// Returns the earlier timestamp of a later piece, if the clock was set back after `piece`.
+    /// Detects whether the clock was set back after `piece`. If so, returns the earliest timestamp of the later pieces.
     pub(crate) fn set_back_after(&self, piece: Piece) -> Option<Millis> {
         let later = self.pieces.partition_point(|(other, _)| !follows(*other, piece));
         let (_, earliest) = self.pieces.get(later)?;

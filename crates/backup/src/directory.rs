@@ -127,8 +127,8 @@ pub(crate) fn scratch_plan(directory: &Path) -> Restore {
     }
 }
 
-/// Writes the store of a data directory as a snapshot of etcd to the new file `path` in `directory`. Only its owner can read
-/// it.
+/// Writes the store of a data directory as an etcd snapshot to the new file `path` in `directory`. The file is readable
+/// only by its owner.
 pub(crate) fn write_snapshot(
     data_dir: &Path,
     directory: &Path,

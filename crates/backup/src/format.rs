@@ -147,12 +147,13 @@ pub(crate) struct BaseContent {
     pub(crate) is_checked: bool,
     #[prost(message, optional, tag = "6")]
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// The lowest revision in any base of the timeline at this time. It is 0 if the writer stores no notes.
+    /// The lowest revision in any of the timeline's bases when this base was written, or 0 if the writer does not store
+    /// notes.
     #[prost(int64, tag = "7")]
     pub(crate) oldest: i64,
 }
 
-/// A digest of the keys of a cluster, with their values, at one revision. It is never encrypted.
+/// A digest of a cluster's keys and values at one revision. It is never encrypted.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Fingerprint {
     #[prost(int64, tag = "1")]

@@ -45,7 +45,8 @@ impl Gap {
 /// [`Error::Storage`].
 pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Error> {
     let repository = backup.repository();
-    // The lowest revision that the timeline ever contained, and the first base written by a version that stores notes.
+    // `oldest` is the lowest revision that the timeline ever contained. `noted` is the revision of the first base whose
+    // writer stores notes.
     let mut oldest = i64::MAX;
     let mut noted = i64::MAX;
     for base in &timeline.bases {
@@ -58,8 +59,8 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
             _ => {}
         }
     }
-    // `prune` stores its note before acting, and a writer stores its note afterwards. Take each kind of note from the
-    // listing that is safe for it.
+    // `prune` writes its note before it deletes objects, whereas a writer writes its `Stored` note after it stores
+    // them. So take `Stored` notes from the earlier listing, and other notes from the new one.
     let Timeline { mut notes, mut pieces, .. } = Timeline::list(repository, timeline.name).await?;
     notes.retain(|note| !note.is_stored());
     notes.extend(timeline.notes.iter().filter(|note| note.is_stored()));

@@ -322,7 +322,8 @@ async fn find_base_with_auth(
     Ok(None)
 }
 
-/// Returns the last compact revision while `revision` was current. It may be recorded only in a piece without changes.
+/// Returns the last compact revision that was set while `revision` was current. An empty piece may be the only record
+/// of it.
 async fn last_floor(backup: &Backup, timeline: &Timeline, revision: i64) -> Result<i64, Error> {
     let end = Revision::start_of(revision + 1);
     let idle = timeline.pieces.iter().rfind(|piece| piece.start == end && piece.end == end);

@@ -72,7 +72,7 @@ impl BaseWriter {
         Ok(())
     }
 
-    /// Removes the stored parts of a base that cannot be completed. Without it, `prune` removes them later.
+    /// Removes the stored parts of a base that cannot be completed. If this is not called, `prune` removes them later.
     ///
     /// # Errors
     /// [`Error::Storage`].

@@ -72,7 +72,7 @@ impl Timeline {
         Ok(())
     }
 
-    /// Lists the timeline once more, and adds what the first listing has missed. Returns all its objects.
+    /// Lists the timeline again, and adds any objects that the first listing missed. Returns all listed objects.
     pub(crate) async fn relist(&mut self, repository: &Repository) -> Result<Vec<Object>, Error> {
         fn add<N: Ord>(names: &mut Vec<N>, name: Option<N>) {
             if let Some(name) = name
@@ -98,7 +98,7 @@ impl Timeline {
         Ok(objects)
     }
 
-    /// Whether a base, a piece or a state of an `earlier` listing is gone.
+    /// Whether any base, piece or state object in the `earlier` listing is missing from this one.
     pub(crate) fn has_shrunk(&self, earlier: &Self) -> bool {
         fn lacks<N: Ord>(names: &[N], earlier: &[N]) -> bool {
             earlier.iter().any(|name| names.binary_search(name).is_err())
@@ -116,7 +116,8 @@ impl Timeline {
         self.auth_time = Some(time);
     }
 
-    /// Whether `older` was the last timeline of its cluster that had a base when this one began.
+    /// Whether `older` is this timeline's predecessor: the cluster's last timeline with a base when this timeline
+    /// started.
     pub fn follows(&self, older: TimelineName) -> bool {
         self.notes
             .iter()

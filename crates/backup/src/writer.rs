@@ -240,8 +240,8 @@ impl Writer {
         self.end
     }
 
-    /// Stores the collected changes as a piece. Without changes, it stores the fact that there were none. After an
-    /// error, the next call stores the same changes and those that were added since.
+    /// Stores the collected changes as a piece. If there are none, an empty piece records that fact. After an error,
+    /// the next call stores the same changes, plus any that were added since.
     ///
     /// # Errors
     /// [`Error::Storage`].

@@ -2,18 +2,18 @@
 //!
 //! ```text
 //! source ──Snapshot──> file ──every bucket──> store ──┐            (all revisions that are not compacted)
-//!        ──Watch, from the revision behind it──> records ──> store (each change at its own revision)
+//!        ──Watch, from the next revision──> records ──> store (each change at its own revision)
 //!        ──LeaseLeases, Alarm, HashKV──> the rest; equal hash? ──> members, log, one rename: `member`
 //! ```
-//! The source stays writable during the copy. A lost connection is replaced, and a copy that was killed continues from
-//! its store. A watch does not report every change. So the copy restarts with a new snapshot after changes of users and
-//! roles, after authentication was enabled, and if the source compacts revisions before they are copied.
+//! The source stays writable during the copy. The copy reconnects after a lost connection, and resumes from its store
+//! after being killed. A watch does not report every change, so the copy restarts from a new snapshot if users or roles
+//! change, if authentication is enabled, or if the source compacts revisions before they are copied.
 //!
 //! Invariants:
 //! - After every step, the store has complete revisions without a gap.
-//! - The directory gets its name only if its keys have the same hash as those of the source.
+//! - The directory is renamed into place only if the hash of its keys matches the source's.
 //! - No key outlives its lease: the copy has every lease that a key is attached to at the last revision.
-//! - It has no other lease that had ended at the source by that revision.
+//! - The copy has no other lease that had expired or been revoked at the source by that revision.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -1,5 +1,4 @@
-//! Finds the most advanced of the data directories that are left after the loss of a quorum, and makes a new cluster
-//! from it.
+//! Finds the most up-to-date data directory that has survived a loss of quorum, and creates a new cluster from it.
 //!
 //! ```text
 //! member/snap/db ──state_file──> state at an index ─┐
@@ -7,15 +6,15 @@
 //!                                                                    └────────recover──> data directory
 //! ```
 //! Invariants:
-//! - The directories are only read, and locked as by a server. They may be of etcd or of etched, or copies on a disk that
-//!   takes no writes.
-//! - All entries of the log are applied, also those that may not have been committed: their clients may have a response.
-//!   raft does the same when it elects a leader.
+//! - The directories are never modified, and are locked in the same way as by a server. They may come from etcd or
+//!   etched, and may be copies on a read-only disk.
+//! - All log entries are applied, even those not known to be committed, because their clients may have received a
+//!   response. Raft does the same when it elects a leader.
 //!
-//! The memory holds what a server with the same data holds, for one directory at a time.
+//! Directories are loaded one at a time. Each needs as much memory as a server with the same data.
 //!
-//! [`rehearsal`] uses the same readers and the same replay to try a move from etcd, and [`hash_etcd_database`] uses
-//! the reader of etcd's database.
+//! [`rehearsal`] uses the same readers and the same replay to rehearse a migration from etcd, and
+//! [`hash_etcd_database`] uses the reader of etcd's database.
 
 mod compare;
 mod directory;

@@ -49,7 +49,7 @@ impl Log {
         applied: Applied,
     ) -> Result<Self, ReadError> {
         let marks = marks.into_iter().filter(|mark| mark.index <= applied.index);
-        // A log without a mark begins at index 0, where the default mark is.
+        // If the log has no snapshot mark, the default mark reads it from index 0.
         let mark = marks.max_by_key(|mark| mark.index).unwrap_or_default();
         let (contents, damage) =
             etched_wal::read_until_damage(&RealDisk, dir, &mark, applied.index)?;

@@ -1,4 +1,4 @@
-//! The state of a member in `member/snap/db`: a database of etcd, or a store of etched.
+//! Reads a member's state from `member/snap/db`, which is either an etcd database or an etched store.
 
 use std::ops::ControlFlow;
 use std::path::Path;

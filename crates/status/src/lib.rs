@@ -1,16 +1,16 @@
-//! Finds what is wrong with a running cluster of etched or etcd, for `etchedutl status` and for the console.
+//! Diagnoses a running etched or etcd cluster, for `etchedutl status` and the console.
 //!
 //! ```text
 //! observer ──> prober, one for each endpoint ──> Probe ──> Cluster ──> state of each member ──> rules ──> Report
 //! ```
 //! Invariants:
-//! - It sends only `Status`, `MemberList`, `GET /metrics`, and a login if a member demands one.
-//! - An observation ends at its deadline, with whatever has arrived. What is missing never counts as healthy.
-//! - A rule uses the present value of a gauge, or the growth of a counter during the observation. So a finding ends
-//!   with its cause.
+//! - This crate sends only `Status`, `MemberList`, `GET /metrics`, and a login if a member demands one.
+//! - An observation stops at its deadline and uses the responses received so far. Missing data never counts as healthy.
+//! - A rule uses the present value of a gauge, or the growth of a counter during the observation. A finding therefore
+//!   disappears when its cause does.
 //! - A finding names a cause only if it was observed. Otherwise it says what was seen, and what to check.
-//! - The texts of a report have no control characters. Its commands take only numbers, checked host names and quoted URLs
-//!   from the cluster, and reach that cluster or fail.
+//! - Report text contains no control characters. Suggested commands include no data from the cluster except numbers,
+//!   validated host names and quoted URLs, and they either reach that cluster or fail.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -26,7 +26,8 @@ use crate::text::printable;
 const CALL_INTERVALS_MILLIS: [u64; 6] = [10, 10, 110, 10, 10, 40];
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(850);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
-/// The `Status` response header that reveals a hanging disk at a port without metrics.
+/// The `Status` response header that reports how long a WAL write has been pending. It reveals a stalled disk even if
+/// the port serves no metrics.
 const WRITE_PENDING: &str = "etched-wal-write-pending-ms";
 
 pub(crate) struct Prober {

@@ -5,11 +5,11 @@
 //! snapshot ────────────base────────────────────────────────────────────────^
 //! members, alarms, users ──state when it has changed───────────────────────'
 //! ```
-//! The loop here owns the watch. Bases, states and merges of small pieces are other tasks, so that they never delay a
-//! change. A lost connection is replaced, and the next watch begins after the last collected change. While the repository
-//! cannot store anything, the writer fills up, and then the watch is no longer read.
+//! The main loop owns the watch. Separate tasks write bases and states and merge small pieces, so that this work never
+//! delays a change. After a lost connection, the loop reconnects and resumes the watch after the last collected change.
+//! While the repository is unwritable, the writer's buffer fills up, and the loop then stops reading the watch.
 //!
-//! If the cluster has compacted changes before they were read, there is a gap: a new base follows, and the gap is reported.
+//! If the cluster compacts changes before they are read, the backup reports a gap and writes a new base.
 
 use std::io;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ const DISCONNECTED_MAX: Duration = Duration::from_secs(15);
 /// Number of TLS failures at startup after which the command exits. A load balancer without a backend initially looks
 /// the same.
 const TLS_FAILURES_MAX: u32 = 4;
-/// Timeout for storing the last piece after a signal. It applies again to the note and to the auth state.
+/// Timeout for storing the last piece after a signal. Storing the note and the auth state each get the same timeout.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The source and destination of a backup.

@@ -205,7 +205,7 @@ async fn try_resume(
     let until = timeline.spans().last().map_or(now.time, |span| span.until);
     let has_stepped = until > now.time + STEP_MIN;
     let mut writer = Writer::new(repository.clone(), timeline.name, start, until);
-    // An earlier writer may have been killed before it noted its last pieces.
+    // An earlier writer may have been killed before it wrote a note for its last pieces.
     writer.first = timeline.bases.last().map_or(start.main, |base| base.revision + 1);
     let last_batch = piece.as_ref().and_then(|piece| piece.batches.last());
     writer.stored_time = last_batch.map_or(0, |batch| batch.time.min(until));

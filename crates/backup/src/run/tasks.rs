@@ -47,7 +47,8 @@ pub(super) struct Tasks {
 pub(super) enum TaskResult {
     Base(Result<StoredBase, (RunError, Option<Error>)>),
     Merged(usize, Result<Vec<Piece>, Error>),
-    /// The outer result is for bases and pieces. The inner one says whether the timeline has an intact state.
+    /// The outer result reports the check of bases and pieces. The inner result reports whether the timeline has an
+    /// intact state object.
     Checked(Result<Result<bool, Error>, Error>),
     Pruned(Result<Pruned, Error>),
 }
@@ -244,7 +245,8 @@ impl Tasks {
     }
 }
 
-/// See [`TaskResult::Checked`]. `state` is the time of the last stored state, or 0. Also notes the stored revisions.
+/// Checks a timeline, and writes a note of the stored revisions. `state` is the timestamp of the last stored state
+/// object, or 0. See [`TaskResult::Checked`] for the return value.
 async fn check_written(
     repository: &Repository,
     name: TimelineName,
@@ -269,7 +271,8 @@ async fn check_written(
     Ok(has_state)
 }
 
-/// Deletes the states and empty pieces at `revision` whose timestamps are in the future.
+/// Deletes the backup objects at `revision` that have timestamps in the future: state objects, and pieces without
+/// changes.
 async fn remove_future(
     repository: &Repository,
     name: TimelineName,

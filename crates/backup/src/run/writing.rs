@@ -208,8 +208,8 @@ impl ActiveTimeline {
         }
     }
 
-    /// Stores the collected changes with the TTLs of their leases, if the last piece is older than `interval` or this one is
-    /// full. Returns whether it was time for a piece.
+    /// Stores the collected changes with the TTLs of their leases, if the writer is full or the last piece is older
+    /// than `interval`. Returns whether a piece was due.
     pub(super) async fn save(
         &mut self,
         session: &Session,
@@ -233,7 +233,7 @@ impl ActiveTimeline {
         self.store().await
     }
 
-    /// Stores the collected changes. Later pieces get the TTLs that are not known yet.
+    /// Stores the collected changes. Lease TTLs that are still unknown are written to later pieces.
     pub(super) async fn store(&mut self) -> Result<(), Error> {
         self.leases.pending.extend(self.writer.unknown_leases());
         let has_changes = self.writer.has_changes();

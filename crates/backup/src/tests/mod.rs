@@ -382,7 +382,7 @@ fn leases_and_other_state_are_found_for_a_revision() {
         (1..=3).for_each(|id| writer.add_lease(id, 600 + id));
         assert!(writer.unknown_leases().is_empty());
         writer.save().await.unwrap();
-        // The lease has ended when the backup asks again.
+        // The lease has expired by the time of the next TTL lookup.
         writer.add(cluster.events(24), true, time(24)).unwrap();
         writer.add_lease(3, 0);
         writer.save().await.unwrap();

@@ -1,10 +1,10 @@
-//! Objects that Kubernetes has stored as protobuf, as the trees that `kubectl get -o yaml` shows.
+//! Decodes protobuf-encoded Kubernetes objects into the trees that `kubectl get -o yaml` shows.
 //!
 //! ```text
 //! "k8s\0" + Unknown { apiVersion, kind, raw } ──> kinds: the type's fields ──> wire: their values ──> Tree
 //!                                                   └── no such type: the fields by their numbers ──────^
 //! ```
-//! A damaged object gives None, and the page then shows bytes. Messages are read to a limited depth.
+//! A corrupt object decodes to `None`, in which case the page shows its raw bytes. The nesting depth is limited.
 
 mod kinds;
 #[cfg(test)]

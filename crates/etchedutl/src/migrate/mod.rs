@@ -6,8 +6,8 @@
 //! --to etcd-3.N writes a data directory for that etcd; etched's directory stays as it is, except with `in_place`
 //! --from URLS   copies a running etcd into a data directory for etched: `copy`
 //! ```
-//! The check does all that a start does before its first change, and also reads every page of the database. A start
-//! accepts the directories of etcd 3.4 to 3.8.
+//! `--check` runs every startup step that precedes the first write, and also reads every page of the database. Startup
+//! accepts data directories from etcd 3.4 to 3.8.
 
 mod copy;
 mod in_place;

@@ -92,7 +92,7 @@ async fn has_last_change(
     best: &Directory,
 ) -> Result<bool, Error> {
     let mut changes = match backup.changes(timeline, end.last..=end.last, KeyRange::all()) {
-        // The backup ends with a snapshot, and has no later change.
+        // The backup contains no changes after its last snapshot.
         Err(Error::NoRevision(_)) => return Ok(false),
         changes => changes?,
     };

@@ -1,11 +1,11 @@
-//! `etchedutl recover`: finds the most advanced of several data directories, and makes a new cluster from it.
+//! `etchedutl recover`: finds the most advanced of several data directories, and creates a new cluster from it.
 //!
 //! ```text
 //! DIR... ──read──> compare ──> report: one line for each directory, then the choice and its reasons
 //!                     └──--apply──> data directory of a new cluster
 //! ```
-//! A directory that cannot be read may have later data than all others. So `--apply` refuses to work until it is left out
-//! of the arguments. It also refuses if the backup of `--from` is newer than all directories.
+//! An unreadable directory may hold newer data than all the others, so `--apply` fails until that directory is removed
+//! from the arguments. It also fails if the backup given by `--from` is newer than all directories.
 
 mod backup;
 mod report;
