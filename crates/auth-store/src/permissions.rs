@@ -1,8 +1,8 @@
 //! The merged permissions of a user: the ranges of all its roles.
 //!
-//! Ranges that overlap or touch become one. So a request that lies inside the union of several ranges is allowed, and a
-//! look-up is one binary search, however many roles there are. Only a request whose range ends at or before its first
-//! key needs a tree of all ranges (see `intervals`). The tree is built at the first such request.
+//! Overlapping and adjacent ranges are merged. A request is therefore allowed if it lies within the union of several
+//! ranges, and a lookup is a single binary search regardless of the number of roles. Only a request whose range ends at
+//! or before its start key needs an interval tree (see `intervals`), which is built on first use.
 
 use std::sync::OnceLock;
 

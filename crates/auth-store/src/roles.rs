@@ -46,8 +46,8 @@ impl Store {
 
     /// Grants a permission to a role, or changes the type of the permission with the same range.
     ///
-    /// Like etcd, this compares only the first permission with the same first key. If that one has another range, the
-    /// new permission is added. The order of permissions is also that of etcd, see [`go_sort`].
+    /// Like etcd, this considers only the first existing permission with the same start key. If its `range_end`
+    /// differs, the new permission is added. Permissions are also sorted as in etcd; see [`go_sort`].
     ///
     /// # Errors
     /// [`Error::PermissionNotGiven`], [`Error::InvalidManagement`] for a range without keys,

@@ -34,8 +34,8 @@ pub fn prefix_from_random(random: &[u8]) -> Option<String> {
     (text.len() == TOKEN_PREFIX_LEN).then_some(text)
 }
 
-/// Splits a token into its prefix and its index. A member knows the token only when it has applied an entry after that
-/// index. None if the text is not a token.
+/// Splits a token into its prefix and its raft index, or returns `None` if it is malformed. A member recognizes the
+/// token only once it has applied an entry after that index.
 pub fn split_token(token: &str) -> Option<(&str, u64)> {
     let (prefix, index) = token.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());

@@ -16,8 +16,8 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// The costs that bcrypt allows.
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 const COST_DEFAULT: u32 = 10;
-/// A hash that matches no password, without its cost prefix. A login of an unknown user is checked against it, so that
-/// it takes as long as that of a known user.
+/// A hash that matches no password, without its cost prefix. Logins of unknown users are checked against this hash, so
+/// that they take as long as logins of known users.
 const DUMMY_HASH: &str = "abcdefghijklmnopqrstuuABCDEFGHIJKLMNOPQRSTUVWXYZ01232";
 
 /// Hashes and checks passwords.

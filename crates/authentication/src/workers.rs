@@ -54,7 +54,7 @@ impl WorkerPool {
         Self { primary, helpers, waiting: AtomicUsize::new(0) }
     }
 
-    /// From now on, callers run their jobs themselves. No job waits then, so the helpers get none.
+    /// Makes callers run their jobs inline from now on. Jobs are then never queued, so the helpers stay idle.
     pub(super) fn run_inline(&self) {
         self.primary.is_inline.store(true, Ordering::Relaxed);
     }

@@ -164,10 +164,10 @@ const UNITS: [(&str, i128); 8] = [
 ];
 
 impl GoDuration {
-    /// Reads `300ms`, `-1.5h`, `2h45m` or `0`.
+    /// Parses a duration such as `300ms`, `-1.5h`, `2h45m` or `0`.
     ///
     /// # Errors
-    /// [`ValueError`] in the words of Go's `time` package.
+    /// [`ValueError`] with the message of Go's `time` package.
     pub fn parse(text: &str) -> Result<Self, ValueError> {
         let invalid = || ValueError(format!("time: invalid duration {}", quote(text)));
         let (negative, mut rest) = match text.as_bytes() {

@@ -90,7 +90,8 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
 /// ignoring it would leave the store unprotected.
 pub fn root_password(environment: &Environment) -> Option<RootPassword> {
     let given = |name| environment.get(name).filter(|value| !value.is_empty());
-    // Editors add a line break or a byte order mark to a file, and Kubernetes makes variables from files.
+    // Strip the trailing newline or byte order mark that an editor may have added. This applies to the variable too,
+    // because Kubernetes populates variables from files.
     let password = |text: &str| {
         text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned().into()
     };

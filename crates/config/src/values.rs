@@ -38,7 +38,7 @@ pub enum Value {
 pub enum Allowed {
     /// Every name.
     Any,
-    /// Only these.
+    /// Only the listed names.
     Only(BTreeSet<String>),
 }
 

@@ -40,7 +40,7 @@ impl Node {
     /// # Errors
     /// A message with the position of the syntax error.
     pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
-        // A concatenated file can have byte order marks in the middle too. etcd ignores what follows one.
+        // Concatenating files can leave a byte order mark in the middle. etcd ignores the text after such a mark.
         let text = utf8(text)?.replace("\n\u{feff}", "\n");
         let parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
         let mut reader = Reader { parser, anchors: HashMap::new(), nodes: 0 };

@@ -49,7 +49,7 @@ impl Registry {
         Ok(Self { client: Client::new(&access)?, request_timeout, token: None })
     }
 
-    /// Tries each endpoint until one succeeds, or returns an error that every endpoint would return. Unlike
+    /// Tries each endpoint in turn until one succeeds. Stops early on an error that every endpoint would return. Unlike
     /// [`Client::connect`], this uses one deadline for all endpoints, and its errors mention no client flags.
     async fn call_with_failover<A>(
         &mut self,

@@ -1,6 +1,7 @@
-//! Starts a server with checked settings, and waits until it ends.
+//! Starts a server with validated settings, and waits until it exits.
 //!
-//! If the member has no write-ahead log yet, the settings must say which members the cluster has, or how to find them.
+//! If the member has no write-ahead log yet, the settings must list the cluster's members or specify how to discover
+//! them.
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -1,6 +1,6 @@
-//! The commands `completion` and `man`: texts for shells and for `man`, made from the tables of flags.
+//! The `completion` and `man` commands, which generate shell completions and manual pages from the flag tables.
 //!
-//! etcd has neither command. Packages install what they print.
+//! etcd has neither command. Packages install their output.
 
 use std::process::ExitCode;
 

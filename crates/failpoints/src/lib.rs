@@ -1,13 +1,13 @@
-//! Failpoints are named places at which a test can end or delay the server. They have the names of etcd's failpoints,
-//! and a test sets them as it does with etcd's library gofail. So etcd's robustness suite runs on etched unchanged.
+//! Failpoints are named points in the code at which a test can kill or delay the server. They have the same names as
+//! etcd's failpoints and are set in the same way as with gofail, so etcd's robustness suite runs on etched unchanged.
 //!
 //! ```text
 //! GOFAIL_FAILPOINTS, or a PUT to GOFAIL_HTTP ──terms──> Registry <──hit── the server's code
 //! ```
-//! Only a build with `cargo build -p etched --features failpoints` has them. In other builds, the functions of this
-//! file do nothing, and the variables have no effect.
+//! Failpoints exist only in a build with `cargo build -p etched --features failpoints`. In other builds, the functions
+//! in this file are no-ops, and the environment variables have no effect.
 //!
-//! The crate `fail` has another syntax for terms, no counts and no HTTP interface.
+//! The `fail` crate is not used because it has a different term syntax, no counts and no HTTP interface.
 
 mod http;
 mod names;
@@ -86,7 +86,7 @@ pub fn hit_without_sleeping(failpoint: Failpoint) -> Option<Duration> {
 }
 
 fn act(failpoint: Failpoint) -> Option<Duration> {
-    // The lock stays held until the process has ended. So a request that sets a failpoint gets its whole response first.
+    // Hold the lock until the process exits, so that a request that sets a failpoint receives its whole response first.
     let mut settings = REGISTRY.lock();
     match settings.next_action(failpoint)? {
         Action::Off => {}

@@ -1,4 +1,4 @@
-//! The names of the failpoints. Each one is at the place in etched that matches its place in etcd.
+//! The failpoint names. Each failpoint is placed at the point in etched that corresponds to its position in etcd.
 
 macro_rules! failpoints {
     ($($(#[$comment:meta])* $variant:ident = $name:literal,)*) => {

@@ -1,9 +1,10 @@
-//! Terms say what a failpoint does each time it is hit. They have gofail's syntax:
+//! Terms define what a failpoint does each time it is hit. They use gofail's syntax:
 //!
 //! ```text
 //! 3*off->50.0%sleep("1s")->panic
 //! ```
-//! The first term whose conditions hold gives the action. `3*` holds three times, and `50.0%` holds in half of the cases.
+//! The first matching term determines the action. `3*` matches three times, and `50.0%` matches with a probability of
+//! one half.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Feeds decoders with damaged input.
+//! Fuzzes decoders with mutated input.
 //!
 //! ```text
 //! seeds of the test ──┐
@@ -6,13 +6,13 @@
 //!                     │                                │
 //!                     └────── new kind of outcome <────┘ joins the pool
 //! ```
-//! A target is an ordinary test whose name begins with `fuzzed_`. With the other tests, it gets a fixed number of inputs. The
-//! seed is 1, or `ETCHED_SEED`; it decides all inputs. A failing input is written below `target/fuzz`. After
-//! the fix, move it into the crate's `corpus`, which each run tries first.
+//! A target is an ordinary test whose name starts with `fuzzed_`. In a normal test run, it checks a fixed number of
+//! inputs. All inputs derive from the random seed, which is `ETCHED_SEED` or 1 by default. A failing input is saved
+//! under `target/fuzz`. After fixing the bug, move that input into the crate's `corpus`, which every run tries first.
 //!
-//! In the ordinary test build, the driver does not see which code an input reaches. Instead the check says what happened
-//! to the input ([`outcome`], [`shape`]). An input with a new outcome is kept and mutated further. In the build of
-//! `cargo xtask fuzz`, libFuzzer makes the inputs for the same checks.
+//! A normal test build has no coverage feedback. Instead, the check reports how each input was handled ([`outcome`],
+//! [`shape`]), and an input with a new outcome is kept and mutated further. Under `cargo xtask fuzz`, libFuzzer
+//! generates the inputs for the same checks.
 //!
 //! [`heap`] counts allocations for each thread; other tests use it too.
 

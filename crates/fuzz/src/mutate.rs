@@ -27,7 +27,7 @@ const BOUNDARY_VALUES: [u64; 16] = [
     u64::MAX,
 ];
 
-/// Changes `input` in a few places; it stays below `bytes_max`.
+/// Applies a few random mutations to `input`, and truncates it to `bytes_max` bytes.
 pub(crate) fn mutate(
     input: &mut Vec<u8>,
     pool: &[Vec<u8>],

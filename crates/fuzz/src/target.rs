@@ -12,7 +12,7 @@ use crate::mutate::mutate;
 use crate::rng::Rng;
 use crate::{heap, libfuzzer};
 
-/// How many mutated inputs a target gets, unless `ETCHED_FUZZ_SECONDS` gives it a time.
+/// Number of mutated inputs per target, unless `ETCHED_FUZZ_SECONDS` sets a duration instead.
 const INPUTS: usize = 2000;
 /// The timeout for one input. It is over a hundred times the usual time, to allow for a loaded machine.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,7 +22,7 @@ const POOL_MAX: usize = 512;
 /// Number of letters of a message that [`outcome`] hashes. The rest often repeats the input.
 const OUTCOME_LETTERS: usize = 48;
 
-/// A decoder and what it is fed with.
+/// A fuzz target, with its seed inputs and limits.
 #[derive(Debug)]
 pub struct Target {
     name: &'static str,

@@ -30,7 +30,7 @@ pub use operation::Operation;
 
 use make::{counter, counters, gauge, gauges, histogram, histograms, label_gauge};
 
-/// Content type of the text, as etcd gives it.
+/// The content type of the metrics response, as in etcd.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
 
 const SUCCESS: [&str; 2] = ["false", "true"];
@@ -40,7 +40,7 @@ const SUCCESS: [&str; 2] = ["false", "true"];
 pub enum TimedRequest {
     Range,
     ReadonlyTxn,
-    /// From its proposal to its response.
+    /// A request that goes through raft, timed from proposal to response.
     Proposal(RequestKind),
 }
 

@@ -50,10 +50,10 @@ pub(crate) fn warn_if_separate_cluster(member: &MemberState) {
     }
 }
 
-/// Chooses the cluster of a member without data: a new one, or an existing one that it joins.
+/// Determines whether a member without data forms a new cluster or joins an existing one.
 ///
 /// # Errors
-/// [`StartError::Bootstrap`] with etcd's text.
+/// [`StartError::Bootstrap`] with etcd's error message.
 pub(crate) async fn choose_cluster(
     config: &Config,
     peer_client: &PeerClient,

@@ -1,14 +1,15 @@
-//! What the server asks of the operating system: memory and CPU limits, free disk space, file handles, threads and
+//! The server's interface to the operating system: memory and CPU limits, free disk space, file handles, threads and
 //! their priorities. The memory budgets are derived from these limits.
 //!
 //! ```text
 //! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
 //! CPU quota, GOMAXPROCS ──> Limits::cores
 //! ```
-//! The server reads the limits with [`init_limits`]. Tools and simulations do not, so they behave the same on each machine.
-//! Each member gets its own [`Budgets`] at its start, so it never waits for another member in its process.
+//! The server reads the limits with [`init_limits`]. Tools and simulations do not, so they behave the same on each
+//! machine. Each member receives its own [`Budgets`] at startup, so members in the same process never wait for each
+//! other's memory.
 //!
-//! This crate enforces nothing. Each user of a budget says what happens when it is used up.
+//! This crate does not enforce the budgets. The code that uses a budget defines what happens when it is exhausted.
 
 mod cgroup;
 mod go_variables;

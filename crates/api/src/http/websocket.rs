@@ -202,7 +202,8 @@ where
     }
 }
 
-/// Sends each line of a response as a message. A line that comes in pieces is sent in pieces.
+/// Sends each line of a response as a WebSocket message. A line that spans several body chunks is sent as a fragmented
+/// message.
 async fn send<S>(mut outgoing: Body, out: &mut SplitSink<Socket<S>, Message>) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,

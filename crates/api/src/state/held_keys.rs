@@ -100,7 +100,8 @@ impl HeldKeys {
         }
     }
 
-    /// Marks the key with this create revision to be kept after its calls have ended.
+    /// Prevents the key from being deleted when its last call ends, provided that its create revision is at most
+    /// `created`.
     pub(crate) fn keep(&self, key: &Bytes, created: i64) {
         if let Some(state) = self.keys.lock().get_mut(key) {
             state.kept = state.kept.max(created);

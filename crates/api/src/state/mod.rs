@@ -143,7 +143,7 @@ impl Api {
         self.member.config.extensive_metrics.then(Instant::now)
     }
 
-    /// Called at the end of a call of `method`.
+    /// Records a completed call in the metrics of `method`.
     pub(super) fn record_handled(&self, method: Method, code: Code, began: Option<Instant>) {
         self.methods.handled(method, code, began.map(|began| began.elapsed()));
     }

@@ -1,16 +1,16 @@
-//! Finds the members of a cluster by the SRV records of a domain.
+//! Discovers the members of a cluster from a domain's SRV records.
 //!
 //! ```text
 //! _etcd-server-ssl._tcp.DOMAIN ──> https://TARGET:PORT ──┐
 //! _etcd-server._tcp.DOMAIN ──────> http://TARGET:PORT ───┴──> NAME=URL, as in --initial-cluster
 //! ```
-//! A record does not contain the name of its member. The record of this member has the host and port of an advertised
-//! URL, or the same address and port. It gets the name of this member. The other members get numbers as names, until
-//! they publish their own.
+//! SRV records contain no member names. A record belongs to the local member, and is given its name, if it matches an
+//! advertised URL by host and port or by address and port. The other members are named by number until they publish
+//! their own names.
 //!
-//! All members of a new cluster must see the same members, or they form different clusters. For this reason a new
-//! cluster includes records whose hosts have no address yet; etcd leaves these out. When a member joins a cluster, the
-//! cluster knows its members, and a record without an address can be an old one. Then it is left out, as in etcd.
+//! All members of a new cluster must discover the same membership, or they form separate clusters. A new cluster
+//! therefore includes records whose hosts do not resolve yet, which etcd skips. When joining an existing cluster, the
+//! membership is already known and such a record may be stale, so it is skipped, as in etcd.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,10 +1,10 @@
-//! A stub resolver that asks the name servers in the way of Go's resolver.
+//! A stub resolver that queries name servers in the same way as Go's resolver.
 //!
 //! ```text
 //! each absolute name ──> each attempt ──> each server ──> UDP, and TCP if the response is truncated
 //! ```
-//! A server that says that there are no records ends the search for that name. After any other failure, the next server
-//! is asked. hickory only encodes and decodes the messages: its resolver hides the flags that tell these cases apart.
+//! A "no records" response ends the search for that name. After any other failure, the next server is tried. hickory is
+//! used only to encode and decode messages, because its resolver hides the flags that distinguish these cases.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

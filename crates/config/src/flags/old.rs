@@ -11,7 +11,7 @@ pub enum Successor {
     Gate(&'static str),
     /// The old flag sets the log level to `debug`.
     Debug,
-    /// `log-outputs` takes its value.
+    /// The old flag's value is passed to `log-outputs`.
     LogOutput,
     /// The old flag has no effect, for the given reason.
     NoEffect(&'static str),

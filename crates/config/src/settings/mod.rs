@@ -25,7 +25,7 @@ pub use refused::SettingsError;
 /// All settings of a server.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
-    /// The settings of the member, as the library takes them.
+    /// The member's settings, in the form that the library accepts.
     pub config: Config,
     /// The outputs, level and format of the log.
     pub logging: Logging,
@@ -62,7 +62,7 @@ pub struct Logging {
     pub outputs: Vec<Output>,
     /// The minimum level that is logged. Defaults to info.
     pub level: Level,
-    /// The log format. None if it is not set; then a terminal gets console, and anything else gets JSON.
+    /// The log format, or `None` for the default: console format on a terminal, and JSON otherwise.
     pub format: Option<Format>,
     /// Rotation settings for the log file. At most one output may be a file.
     pub rotation: Option<Rotation>,

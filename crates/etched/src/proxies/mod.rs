@@ -44,7 +44,7 @@ const PROXIES: [Proxy; 2] = [
     },
 ];
 
-/// The commands, each with what it does and the flags of its subcommand.
+/// Returns the name, description and subcommand flags of each proxy command.
 pub(crate) fn commands() -> impl Iterator<Item = (&'static str, &'static str, &'static [Flag])> {
     PROXIES.iter().map(|proxy| (proxy.name, proxy.start_about, proxy.flags))
 }

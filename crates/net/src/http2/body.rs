@@ -1,9 +1,9 @@
 //! Receives the bodies of HTTP/2 requests.
 //!
 //! ```text
-//! library ──as soon as it comes──> RecvBuffer ──when it is asked for──> reader
+//!   h2 ─────each frame on arrival──> RecvBuffer ──────on each read────> reader
 //!    ^                                                                     │
-//!    └────────────── capacity for more, once it was asked for ─────────────┘
+//!    └────────────── flow control capacity, after each read ───────────────┘
 //! ```
 //!
 //! h2 stores each frame separately, and closes a connection that has too many small frames queued. This module
@@ -55,7 +55,7 @@ struct RecvBuffer {
     task: Option<Waker>,
     /// Whether the reader is waiting for data. If so, h2 wakes the reader instead of the exchange's task.
     is_awaited: bool,
-    /// Whether the reader has received any bytes. If it then asks for more, the stream gets its full window.
+    /// Whether the reader has received any bytes. If so, its next read opens the stream's full flow control window.
     has_read: bool,
     has_full_window: bool,
     /// Number of bytes returned to the reader.

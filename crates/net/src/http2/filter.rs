@@ -1,13 +1,13 @@
 //! A filter in front of the h2 library. It rewrites requests that etcd accepts but h2 would reject.
 //!
 //! ```text
-//! socket ──> frames ──┬─ as they are ────────────────────────────────> library
-//!                     ├─ empty data ──> left out
-//!                     ├─ small data on an unread stream ──> left out, see `abandoned`
-//!                     ├─ the acknowledgement of our own settings ──> left out, see `wide_windows`
-//!                     ├─ a ping that can wait ──> kept, see `bdp_ping`
-//!                     └─ headers ──> followed ──┬─ fine: as they are ─> library
-//!                                               └─ odd: rewritten ────> library
+//! socket ──> frames ──┬─ unchanged ───────────────────────────────────────────> h2
+//!                     ├─ empty DATA frame ──> dropped
+//!                     ├─ small DATA frame on an unread stream ──> dropped, see `abandoned`
+//!                     ├─ acknowledgement of the filter's own SETTINGS ──> dropped, see `wide_windows`
+//!                     ├─ bandwidth probe ping ──> deferred, see `bdp_ping`
+//!                     └─ headers ──> decoded ───┬─ acceptable to h2: unchanged ─> h2
+//!                                               └─ otherwise: rewritten ────────> h2
 //! ```
 //!
 //! h2 rejects requests whose `:authority` is not a valid host, and closes a connection at the hundredth empty frame.

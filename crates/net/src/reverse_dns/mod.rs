@@ -1,8 +1,8 @@
 //! Checks that a peer's certificate is valid for the address that it connects from.
 //!
 //! ```text
-//! address in the certificate, or confirmed before? ──no──┬─> addresses of its names ─┬─> the first match confirms
-//!                                                        └─> names of the address ───┘
+//! address in the certificate, or already confirmed? ─no──┬─> resolve the certificate's names ─┬─> first match confirms
+//!                                                        └─> reverse lookup of the address ───┘
 //! ```
 //!
 //! A confirmation stays valid while a connection with the same names and address is open. That caller already has

@@ -1,4 +1,4 @@
-//! Messages as JSON, the way etcd's gateway takes and gives them.
+//! Converts messages to and from JSON in the same way as etcd's gateway.
 //!
 //! ```text
 //! bytes of a client ──Scanner──> one JSON value ──decode──> the message as it is on the wire
@@ -8,8 +8,8 @@
 //! new message needs no code here. Decoding and its error texts follow Go's protojson, with unknown fields discarded.
 //! The output uses the names of the `.proto` files, omits zero values, and writes 64-bit numbers as strings.
 //!
-//! Depth is bounded on both sides, and the decoder's memory by its input's. The caller
-//! limits the length of a text.
+//! Nesting depth is limited in both directions, and the decoder's memory use is bounded by the size of its input. The
+//! caller must limit that size.
 
 mod base64;
 mod decode;

@@ -1,10 +1,10 @@
-//! Finds the end of JSON values in a stream of bytes. Its errors have the words of Go's decoder.
+//! Finds the end of each JSON value in a byte stream. Error messages match those of Go's decoder.
 //!
 //! ```text
 //! bytes as they come ──> Scanner: one state, a stack of open containers ──> where the value ends
 //! ```
-//! It stores one byte for each open container and nothing else, so the caller can stop at any limit. It accepts valid
-//! JSON only, except for the contents of strings, which the decoder checks.
+//! The scanner stores one byte per open array or object and nothing else, so the caller can stop at any limit. It
+//! accepts valid JSON only, except for the contents of strings, which the decoder checks.
 
 use super::Error;
 

@@ -41,7 +41,7 @@ pub(crate) enum Kind {
     Start,
     /// The process is paused.
     Sleep,
-    /// The network gets another partition.
+    /// Creates a new network partition.
     Part,
     Heal,
     ChangeMember,

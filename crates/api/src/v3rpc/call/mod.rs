@@ -1,4 +1,4 @@
-//! One gRPC call: its message, its deadline and its end.
+//! Handles a single gRPC call: reads its message, enforces its deadline, and completes it.
 
 use std::cell::Cell;
 use std::future::Future;

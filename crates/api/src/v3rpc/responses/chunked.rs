@@ -58,7 +58,7 @@ impl Sender {
         self.pieces.reserve().await.map(drop).map_err(|_| cancelled())
     }
 
-    /// Sends a piece, and waits as [`Self::ready`] does.
+    /// Sends a chunk. Like [`Self::ready`], this waits until the client can accept one.
     pub(crate) async fn send(&self, piece: Bytes) -> Result<(), Status> {
         self.pieces.send(Ok(piece)).await.map_err(|_| cancelled())
     }

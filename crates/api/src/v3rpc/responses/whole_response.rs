@@ -48,7 +48,7 @@ impl Reservation {
         fits.then(|| Self::Whole(Some(api.memory.unsent.force_acquire(caller, bytes))))
     }
 
-    /// Waits for the memory of a response of about `bytes`.
+    /// Reserves memory for a response of about `bytes` bytes, waiting if necessary.
     pub(crate) async fn acquire(
         api: &Api,
         caller: CallerId,

@@ -1,7 +1,7 @@
-//! `etcdserverpb.Maintenance.Snapshot`.
+//! Implements `etcdserverpb.Maintenance.Snapshot`.
 //!
 //! ```text
-//! thread: view, measure, write ──messages──> task: as fast as the client takes, or gives up ──> HTTP/2 stream
+//! thread: open a view, measure, encode ──messages──> task: send at the client's pace, or time out ──> HTTP/2 stream
 //! ```
 
 use std::io;

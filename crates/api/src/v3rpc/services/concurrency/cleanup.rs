@@ -118,7 +118,8 @@ impl Cleanup {
         loop {
             match timeout_at(deadline, outcome).await {
                 Ok(Ok(outcome)) if outcome.result.is_ok() => break,
-                // The raft thread has ended. After a snapshot, the next run finds the key in `held_keys`.
+                // The raft thread has exited. If the member restarts on a snapshot, it will find the key in
+                // `held_keys`.
                 Ok(Err(_)) if restarts() => return,
                 Ok(Err(_)) => break,
                 Ok(Ok(_)) | Err(_) => {}

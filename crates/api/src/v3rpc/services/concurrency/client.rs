@@ -137,7 +137,7 @@ pub(super) async fn transact(
     }
 }
 
-/// Reads these ranges in one linearizable read. Also returns its revision.
+/// Reads `ranges` in a single linearizable read. Also returns the revision of the read.
 pub(super) async fn read_linearizable(
     client: &Client,
     ranges: Vec<pb::RangeRequest>,

@@ -47,7 +47,8 @@ impl Chunks {
         if capacity < RESERVED_BYTES_MIN { 0 } else { capacity }
     }
 
-    /// The next chunk, of about `bytes`. Also returns how many replies begin in it, and the number of their events.
+    /// Returns the next chunk of about `bytes` bytes, the number of replies that start in it, and the number of events
+    /// in those replies.
     pub(super) fn next(&mut self, bytes: usize) -> (Bytes, usize, usize) {
         if let Some(event) = self.large.take() {
             return (event, 0, 0);
