@@ -40,7 +40,8 @@ flags! {
         "Check whether etched can convert an etcd data directory, without changing it";
     DATA_DIR = "data-dir", Text, "",
         "Required. The etcd data directory for --check, a copy of it for --rehearse, the etched data directory for --to, or the new directory for --from";
-    OUT_DIR = "out-dir", Text, "", "With --to: the new data directory to create";
+    OUT_DIR = "out-dir", Text, "",
+        "With --to: the new data directory to create. Required unless --in-place is set";
     TO = "to", Text, "",
         "Convert an etched data directory for etcd-3.5, etcd-3.6 or etcd-3.7. The value etcd stands for 3.7 and 3.8";
     WAL_DIR = "wal-dir", Text, "",
