@@ -1,11 +1,11 @@
-//! A running member of a cluster: raft thread, flusher, leases, and traffic with other members. It opens no port.
+//! A running cluster member: the raft thread, the flusher, leases, and peer traffic. This crate opens no ports.
 //!
 //! ```text
-//! network threads ── propose ──> raft::inbox ──> raft thread ──> apply ──> flush ──> store's file
+//! network threads ── propose ──> raft::inbox ──> raft thread ──> apply ──> flush ──> database file
 //!        └── read: store, watch hub, leases <─────────────────────┴──> watch streams
 //! ```
-//! Each directory has one subject. [`state`] holds the data that the threads share, and [`start`] builds a running member
-//! from it.
+//! Each directory covers one topic. [`state`] holds the data that the threads share, and [`start`] builds a running
+//! member from it.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 

@@ -37,11 +37,11 @@ pub fn config() -> Config {
     }
 }
 
-/// Starts a member as a server does. `open` opens the database file on `disk`; `received` has the snapshots that this
+/// Starts a member as a server does. `open` opens the database file on `disk`; `received` holds the snapshots that this
 /// process received before.
 ///
 /// # Errors
-/// The error with which a server would end.
+/// The error with which a server would exit.
 pub fn start<D: Disk>(
     disk: &D,
     open: &OpenStore<'_>,
@@ -56,10 +56,10 @@ pub fn start<D: Disk>(
     Ok(booted)
 }
 
-/// The first part of [`start`]: the member has not applied its log yet.
+/// Opens a member without replaying its log. This is the first part of [`start`].
 ///
 /// # Errors
-/// The error with which a server would end.
+/// The error with which a server would exit.
 pub fn open_member<D: Disk>(
     disk: &D,
     open: &OpenStore<'_>,
@@ -122,8 +122,8 @@ pub fn with_member<D: Disk, T>(
     result
 }
 
-/// Proposes a request that can only be refused for lack of space. Returns the revision of the response, or None if the
-/// member has ended or has no space.
+/// Proposes a request that can be rejected only for lack of space. Returns the revision of the response, or `None` if
+/// the member has stopped or has no space.
 pub async fn propose(
     member: &MemberState,
     kind: RequestKind,

@@ -55,7 +55,7 @@ impl Apply {
         None
     }
 
-    /// Computes a compaction's hash on another thread, which reads the store while entries go on being applied.
+    /// Computes the hash of a compaction on another thread, which reads the store while apply continues.
     pub(super) fn run_hash_job(&self, job: etched_mvcc::HashJob) {
         let member = Arc::clone(&self.member);
         let work = move || {
@@ -73,7 +73,7 @@ impl Apply {
             member.raft.inbox.push(Event::HashDone);
         };
         if let Err(error) = self.member.lifecycle.threads.spawn("compact-hash", work) {
-            tracing::warn!(error = %error, "no hash of this compaction: cannot start a thread");
+            tracing::warn!(error = %error, "skipping the hash of this compaction: cannot start a thread");
         }
     }
 
@@ -88,7 +88,7 @@ impl Apply {
         if self.next_sweep().is_some_and(|due| due <= clock::now()) { self.sweep() } else { Ok(()) }
     }
 
-    /// Removes one slice of old history. The next one comes after a pause, so that requests are not delayed.
+    /// Removes one slice of old history. A pause follows each slice, so that the compaction does not delay requests.
     pub(crate) fn sweep(&mut self) -> Result<(), Fatal> {
         let now = clock::now();
         let pause = if !self.member.store.flush.is_removal_queue_full() && self.sweep_slice() {

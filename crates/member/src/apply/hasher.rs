@@ -1,4 +1,5 @@
-//! Makes the [rolling hashes](crate::repair::evidence::rolling) and the [history](crate::repair::evidence::history) while entries are applied.
+//! Updates the [rolling hashes](crate::repair::evidence::rolling) and the [history](crate::repair::evidence::history)
+//! as entries are applied.
 
 use etched_apply::error::Error;
 use etched_apply::response::ApplyResponse;
@@ -16,9 +17,9 @@ pub(crate) struct Hasher {
     is_enabled: bool,
     /// The wrapping sum of the hashed ids of all leases.
     lease_sum: u64,
-    /// The revision of users and roles; 0 while authentication is off.
+    /// The revision of the auth store, or 0 while authentication is disabled.
     auth_revision: u64,
-    /// The revision and the state after each entry of the current batch.
+    /// The store's revision and the state hashes after each entry of the current batch.
     batch: Vec<(i64, [u32; 2])>,
     /// The term of the last entry, and whether the history contains a request from that term.
     term: (u64, bool),
@@ -79,7 +80,7 @@ impl Hasher {
         repair.changed.notify_one();
     }
 
-    /// Called before a valid change of the members is applied.
+    /// Records a member's removal. Called before a valid membership change is applied.
     pub(crate) fn before_conf_change(state: &MemberState, index: u64, change: &ConfChange) {
         // Removals created by `--force-new-cluster` have no request id. They are not recorded, because those members
         // are expected to rejoin.
@@ -97,7 +98,7 @@ impl Hasher {
         state.repair.changed.notify_one();
     }
 
-    /// Called with the new records of a batch that ends at `applied`.
+    /// Adds the rolling hashes of a batch that ends at index `applied`. `records` are the new records of that batch.
     pub(crate) fn finish_batch(
         &mut self,
         member: &MemberState,
@@ -139,7 +140,7 @@ fn auth_revision(member: &MemberState) -> u64 {
     if member.auth.is_enabled() { member.auth.revision() } else { 0 }
 }
 
-/// Spreads the bits of a number. All members must compute the same, so this can never change.
+/// Mixes the bits of a number. All members must compute the same result, so this function must never change.
 const fn mix(number: u64) -> u64 {
     let number = (number ^ number >> 32).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     number ^ number >> 29

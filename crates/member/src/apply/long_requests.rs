@@ -6,7 +6,8 @@ use etched_proto::etcdserverpb::request_op::Request as Op;
 
 use super::Apply;
 
-/// A range with more keys than this counts as expensive. The limit is low, because a few large values are enough.
+/// A range with more keys than this counts as expensive. The limit is low, because even a few large values can make a
+/// request slow.
 const KEYS_MAX: usize = 16;
 
 impl Apply {

@@ -5,7 +5,7 @@
 //!                ├──> events ──> watch streams
 //!                └──> outcomes ──> network threads
 //! ```
-//! [`Apply`] knows nothing of raft. It may read the database file, so in a cluster it has a thread of its own
+//! [`Apply`] does not depend on raft. It may read the database file, so in a cluster it runs on a dedicated thread
 //! ([`thread`]).
 
 mod compactions;
@@ -46,7 +46,7 @@ use compactions::PendingCompactions;
 /// Maximum size of the entries in one batch for the flusher. At startup, the whole WAL may have to be applied.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// A batch ends after this time. Its clients then get their responses.
+/// Maximum duration of a batch. Clients receive their responses when the batch ends.
 const BATCH_TIME: Duration = Duration::from_millis(20);
 
 /// The state of apply.
@@ -61,20 +61,21 @@ pub(crate) struct Apply {
     unaudited_deletions: Vec<Deletion>,
     /// Whether this member's quota was used up when the last batch was applied.
     quota_exceeded: bool,
-    /// The last applied entry. It is at most the commit index, and is published when its batch ends.
+    /// The last applied entry. Its index is at most the commit index, and is published to other threads when the batch
+    /// ends.
     applied: Applied,
     /// Bytes of the entries in the current batch.
     batch_bytes: usize,
-    /// Set if a test wants to know what is applied.
+    /// The record of applied entries, if a test has requested one.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) journal: Option<Journal>,
 }
 
-/// What was applied, for a test that compares members.
+/// A record of the applied entries, for tests that compare members.
 #[cfg(any(test, feature = "testing"))]
 #[derive(Debug, Default)]
 pub struct Journal {
-    /// Each entry, the error with which apply refused it, and the revision of the store after it.
+    /// Each entry, the error if apply rejected it, and the store's revision after the entry.
     pub entries: Vec<(Entry, Option<Error>, i64)>,
     /// The new records of these entries.
     pub records: Vec<(etched_mvcc::Revision, etched_mvcc::Record)>,
@@ -132,7 +133,8 @@ impl Apply {
                 self.apply_entry_with(entry, |apply| apply.apply_request(entry, decoded))
             })?;
             let is_last = at + 1 == entries.len();
-            // The changes after a compaction may need the space that it frees, so they must not share its commit.
+            // A compaction ends the batch. Later changes may need the space that the compaction frees, so they must not
+            // be in the same commit.
             if ended >= batch_deadline || self.batch_bytes >= bytes_max || compacts || is_last {
                 self.finish_batch()?;
                 if is_last || should_stop() {
@@ -249,7 +251,7 @@ impl Apply {
         Ok(())
     }
 
-    /// Returns the time at which the request was done.
+    /// Applies the request in an entry, and returns the time at which applying it finished.
     fn apply_request(
         &mut self,
         entry: &Entry,
@@ -351,7 +353,7 @@ impl Apply {
             return;
         }
         if !lessor.is_primary() {
-            // A former leader that is only cut off may renew leases for two election timeouts.
+            // A former leader that is partitioned but still running may renew leases for two election timeouts.
             let timeouts = 1 + u32::from(member.raft.status.after_failover.load(Ordering::Acquire));
             lessor.promote(member.now(), timeouts * member.config.election_timeout);
         }
@@ -371,7 +373,7 @@ impl Apply {
         took: Duration,
     ) {
         let metrics = &self.member.metrics;
-        // As in etcd, a compaction below the last one is no failure.
+        // As in etcd, a compaction at an already compacted revision does not count as a failure.
         let success = matches!(response, Ok(_) | Err(Error::Compacted));
         metrics.observe_apply(operation, success, took);
         match response {
@@ -406,7 +408,8 @@ impl Apply {
         }
     }
 
-    /// Counts and logs a rare change, and updates state of this member that is not replicated.
+    /// Handles an infrequent change, such as an alarm or a new cluster version: updates the metrics, logs the change,
+    /// and updates local state that is not replicated.
     fn handle_notice(&self, notice: &Notice, now: Duration) {
         let metrics = &self.member.metrics;
         match notice {

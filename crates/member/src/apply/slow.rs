@@ -71,7 +71,7 @@ impl AppliedEntry<'_> {
             Ok(ApplyResponse::Txn(response)) => response.wire_len(),
             _ => return String::new(),
         };
-        // As in etcd, the size includes the revision in the header, and not the other fields of the header.
+        // As in etcd, the size includes the header's revision, but no other header fields.
         let header = ResponseHeader { revision: self.revision, ..ResponseHeader::default() };
         format!("size:{}", size + 2 + header.encoded_len())
     }

@@ -1,16 +1,17 @@
 //! Runs apply: on the raft thread for a single server, on its own thread in a cluster.
 //!
 //! ```text
-//! alone:  raft thread ── entries ──> Apply, on the same thread
-//! others: raft thread ── Job ──> apply thread ──> Apply ──> RaftStatus::applied
+//! single:  raft thread ── entries ──> Apply, on the same thread
+//! cluster: raft thread ── Job ──> apply thread ──> Apply ──> RaftStatus::applied
 //! ```
-//! Apply may read the database file, and one entry may take seconds. In a cluster neither may delay a heartbeat
+//! Apply may read the database file, and one entry may take seconds. In a cluster, this work must not delay heartbeats
 //! (`docs/decisions/0090-apply-has-a-thread-in-a-cluster.md`).
 //!
 //! The apply thread does not wake the raft thread after each batch. The raft thread reads the applied index in its next
-//! turn, and asks for an event only if it waits for that index ([`ApplyThread::request_wake`]).
+//! loop iteration, and requests a wake-up event only if it is waiting for that index to advance
+//! ([`ApplyThread::request_wake`]).
 //!
-//! Invariant: only the thread that has locked [`Apply`] takes jobs. So they are done in order.
+//! Invariant: only the thread that holds the lock on [`Apply`] dequeues jobs, so jobs run in order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -32,7 +33,7 @@ const SWEEP_AFTER_BYTES: usize = 1 << 20;
 
 /// A job of the apply thread.
 pub(crate) enum Job {
-    /// Committed entries, without membership changes. The raft thread limits how many of them wait.
+    /// Committed entries, excluding membership changes. The raft thread limits how many entries are queued.
     Entries(Vec<Entry>),
     /// See [`Event::Flushed`].
     Flushed(Revision),
@@ -50,7 +51,7 @@ pub(crate) struct ApplyThread {
 struct Queue {
     jobs: Inbox<Job>,
     state: Mutex<State>,
-    /// Whether the raft thread wants an event after the next jobs.
+    /// Whether the raft thread has requested a wake-up event once the next jobs have run.
     wake_requested: AtomicBool,
     should_stop: AtomicBool,
 }
@@ -58,7 +59,7 @@ struct Queue {
 /// The apply state and its buffer of dequeued jobs.
 pub(crate) struct State {
     pub(crate) apply: Apply,
-    /// Empty between turns; kept to reuse its allocation.
+    /// Empty except while jobs are being run. The buffer is kept to reuse its allocation.
     jobs: Vec<Job>,
 }
 

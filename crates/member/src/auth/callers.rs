@@ -14,10 +14,10 @@ use crate::state::member::MemberState;
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl MemberState {
-    /// Returns the user of a call, by its token or certificate. The user is empty while authentication is disabled.
+    /// Identifies the user of a call by its token or certificate. The user is empty while authentication is disabled.
     ///
     /// # Errors
-    /// [`Error::InvalidAuthToken`]: the token is not valid. A valid certificate does not help then.
+    /// [`Error::InvalidAuthToken`]: the token is not valid, even if the caller also has a valid certificate.
     pub fn caller(&self, credentials: &Credentials) -> Result<Caller, Error> {
         self.auth.caller(credentials, || self.now())
     }
@@ -31,8 +31,8 @@ impl MemberState {
             && self.auth.is_token_ahead(credentials, applied, || self.now())
     }
 
-    /// Waits until this member has applied the entry of the token, or all committed entries. A token from before a
-    /// restore has an index that the log may never reach.
+    /// Waits until this member has applied either the entry that issued the token or all committed entries. The second
+    /// condition is needed because a token from before a restore has an index that the log may never reach.
     pub async fn catch_up_with_token(&self, credentials: &Credentials) {
         let applied = async {
             while self.is_token_ahead(credentials) {
@@ -46,11 +46,11 @@ impl MemberState {
         }
     }
 
-    /// Checks that the caller has the permission for `action`. Returns the revision of the auth store at the check, or 0
-    /// while authentication is disabled.
+    /// Checks that the caller has permission for `action`. Returns the revision of the auth store at the time of the
+    /// check, or 0 while authentication is disabled.
     ///
     /// # Errors
-    /// Why the caller has no permission.
+    /// The reason why permission is denied.
     pub fn authorize(&self, credentials: &Credentials, action: Action<'_>) -> Result<u64, Error> {
         let revision = if self.auth.is_enabled() { self.auth.revision() } else { 0 };
         let caller = self.caller(credentials)?;
@@ -74,8 +74,8 @@ impl MemberState {
         Ok(revision)
     }
 
-    /// Checks that a response may still be sent. It may not if users or roles have changed since [`Self::authorize`]
-    /// returned `revision`.
+    /// Checks that a response may still be sent, which requires that no user or role has changed since
+    /// [`Self::authorize`] returned `revision`.
     ///
     /// # Errors
     /// [`Error::AuthOldRevision`]; [`Error::UserEmpty`] if authentication was enabled since then.

@@ -15,23 +15,25 @@ use etched_authentication::{Credentials, TokenKind};
 use crate::state::clock;
 use crate::state::member::MemberState;
 
-/// The leader counts as lost if no quorum confirms it within this many election timeouts. A learner never forgets its
-/// leader.
+/// The leader counts as lost if no quorum confirms it within this many election timeouts. The timeout is needed because
+/// a learner never forgets its leader.
 const QUORUM_ELECTION_TIMEOUTS: u32 = 3;
 /// Upper bound on the wait for a quorum. It is shorter than the timeouts of a read index and of etcdctl.
 const QUORUM_WAIT_MAX: Duration = Duration::from_secs(3);
 
 impl MemberState {
-    /// Returns whether authentication is enabled, or a single entry could enable it. Otherwise frequent requests skip
-    /// the wait for a read index.
+    /// Returns whether authentication is enabled, or a single entry could enable it. If this returns false, frequent
+    /// requests can skip the wait for a read index.
     pub fn may_have_auth(&self) -> bool {
         self.auth.is_enabled() || self.auth.users().has_root()
     }
 
-    /// As [`Self::authorize`], before a proposal whose permission apply does not check.
+    /// Like [`Self::authorize`], but first catches up with the leader if necessary. Used before proposing a request
+    /// whose permission is not checked by apply.
     ///
     /// # Errors
-    /// Why the caller has no permission; otherwise the error that the proposal would have without a quorum.
+    /// The reason why permission is denied. If permission is granted but there is no quorum, the error with which the
+    /// proposal would fail.
     pub async fn authorize_linearizable(
         &self,
         credentials: &Credentials,
@@ -57,10 +59,10 @@ impl MemberState {
     /// Waits for a read index.
     ///
     /// # Errors
-    /// The error that a proposal would have without a quorum.
+    /// The error that a proposal would return without a quorum.
     pub async fn catch_up_for_proposal(&self) -> Result<(), Error> {
         let started = clock::now();
-        // Boxed, because the future of a proposal should be small.
+        // Boxed to keep the future of a proposal small.
         match Box::pin(self.wait_for_linearizable_read()).await {
             Err(Error::Timeout) => Err(self.timeout_error(started)),
             result => result,

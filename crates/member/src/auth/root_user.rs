@@ -1,11 +1,12 @@
 //! Creates the root user and enables authentication, before the member serves its first client.
 //!
 //! ```text
-//! name and URLs published ──> user root ──> its role root ──> authentication ──> clients
+//! publish name and URLs ──> add user root ──> grant role root ──> enable authentication ──> serve clients
 //! ```
-//! Each member does this at each start, as long as authentication is off and no key was ever written. A store with data
-//! keeps its state, because its clients may not know the password. Another member or an earlier start may have done some
-//! of the steps, so a step that was already done is no error. An existing root keeps its password.
+//! Every member runs these steps at every startup, as long as authentication is disabled and no key has ever been
+//! written. A store that contains data is left unchanged, because its clients may not know the password. Another member
+//! or an earlier start may have done some of the steps, so repeating a step is not an error. The password of an
+//! existing root user is not changed.
 
 use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;
@@ -29,7 +30,7 @@ pub fn check(config: &Config) -> Result<(), StartError> {
     if config.root_password.is_some() { password(config).map(drop) } else { Ok(()) }
 }
 
-/// The password of root.
+/// Returns the configured root password, after validating it.
 fn password(config: &Config) -> Result<String, StartError> {
     let reason = match config.root_password.as_ref().map_or(Ok(""), RootPassword::read) {
         Err(reason) => reason,
@@ -45,7 +46,7 @@ fn password(config: &Config) -> Result<String, StartError> {
 /// The revision of a store without any change.
 const FIRST_REVISION: i64 = 1;
 
-/// Whether [`create`] still has something to do.
+/// Returns whether [`create`] still has to create the root user and enable authentication.
 pub(crate) fn is_missing(member: &MemberState) -> bool {
     is_unprotected(member) && member.reader.current_revision() <= FIRST_REVISION
 }
@@ -55,7 +56,7 @@ fn is_unprotected(member: &MemberState) -> bool {
     member.config.root_password.is_some() && !member.auth.is_enabled()
 }
 
-/// Warns if the password has no effect.
+/// Warns if a root password is configured but authentication remains disabled.
 pub fn report(member: &MemberState) {
     if is_unprotected(member) {
         tracing::warn!(
@@ -64,7 +65,8 @@ pub fn report(member: &MemberState) {
     }
 }
 
-/// Returns when authentication is enabled, when the store has data, or when the server stops.
+/// Creates the root user and enables authentication, retrying on failure. Returns once authentication is enabled, the
+/// store contains data, or the server stops.
 pub(crate) async fn create(member: &MemberState) {
     while is_missing(member) {
         let error = match password(&member.config) {

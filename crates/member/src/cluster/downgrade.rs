@@ -29,7 +29,8 @@ async fn checked_target(member: &MemberState, target: &str) -> Result<Downgrade,
     let cluster = cluster_and_target(member).cluster.ok_or(Error::ClusterVersionUnavailable)?;
     member.wait_for_linearizable_read().await?;
     let now = cluster_and_target(member);
-    // etcd 3.4 cannot be a member, and etcd 3.5 can exit at its next start during a downgrade.
+    // Reject the downgrade of a 3.5 cluster: etcd 3.4 cannot be a member, and etcd 3.5 can exit if it restarts during a
+    // downgrade.
     if now.cluster.map(Version::previous_minor) != Some(target) || member.allows_etcd_3_5() {
         return Err(Error::InvalidDowngradeTarget);
     }
@@ -42,7 +43,7 @@ async fn checked_target(member: &MemberState, target: &str) -> Result<Downgrade,
 /// Starts a downgrade to `target`.
 ///
 /// # Errors
-/// Those of [`validate`], and of a proposal.
+/// Any error from [`validate`] or from the proposal.
 pub async fn enable(
     member: &MemberState,
     credentials: impl HasCredentials,
@@ -55,7 +56,7 @@ pub async fn enable(
 /// Ends a downgrade.
 ///
 /// # Errors
-/// [`Error::NoInflightDowngrade`], and those of a proposal.
+/// [`Error::NoInflightDowngrade`], or any error from the proposal.
 pub async fn cancel(member: &MemberState, credentials: impl HasCredentials) -> Result<(), Error> {
     member.wait_for_linearizable_read().await?;
     if member.cluster.read().downgrade.is_none() {
@@ -79,7 +80,7 @@ pub(super) async fn set_downgrade(
     outcome.result.map(|_| ())
 }
 
-/// The cluster's version, major and minor; empty before there is one.
+/// Returns the major and minor cluster version, or an empty string if the version is not set yet.
 pub fn short_cluster_version(member: &MemberState) -> String {
     cluster_and_target(member).cluster.map(Version::short).unwrap_or_default()
 }

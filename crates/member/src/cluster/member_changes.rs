@@ -3,8 +3,8 @@
 //! ```text
 //! MemberAdd ... ──> would the quorum be lost? ──> entry ──> apply: `etched_cluster::conf_change` ──> answer
 //! ```
-//! The check before the proposal uses this member's view of the cluster. It refuses bad changes early, and
-//! `--strict-reconfig-check=false` switches it off.
+//! The check before the proposal uses this member's view of the cluster. It rejects unsafe changes early.
+//! `--strict-reconfig-check=false` disables the check.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 /// Fraction of the leader's log that a learner must have replicated before it can be promoted, as in etcd.
 const LEARNER_READY_RATIO: f64 = 0.9;
 
-/// Adds a member. Returns it, and all members after the change.
+/// Adds a member. Returns the new member and the member list after the change.
 ///
 /// # Errors
 /// Why the change was not made.
@@ -41,7 +41,8 @@ pub async fn add(
     is_learner: bool,
 ) -> Result<(Member, Vec<Member>), Error> {
     let now = state.unix_time().as_secs();
-    // As in etcd, the id depends on the time. In a new cluster it depends on the cluster's token instead.
+    // As in etcd, the id is derived from the current time. The initial members of a cluster use the cluster token
+    // instead.
     let id = id::member_id(&peer_urls, &now.to_string());
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
     check_add(state, is_learner)?;
@@ -53,8 +54,8 @@ pub async fn add(
     Ok((member, members))
 }
 
-/// Rejects a learner that exceeds the limit before it is proposed. A member with a different limit would apply the
-/// entry differently, even during a later replay.
+/// Rejects the addition of a learner before it is proposed, if it would exceed the learner limit. A member with a
+/// different limit would apply such an entry differently, even during a later replay.
 async fn check_learner_limit(member: &MemberState, learner: &Member) -> Result<(), Error> {
     member.wait_for_linearizable_read().await?;
     // etcd 3.5 has no --max-learners.
@@ -76,7 +77,7 @@ pub async fn remove(member: &MemberState, id: u64) -> Result<Vec<Member>, Error>
     remove_with_context(member, id, Bytes::new()).await
 }
 
-/// As [`remove`], with this context in the entry.
+/// Like [`remove`], but stores `context` in the raft entry.
 pub(crate) async fn remove_with_context(
     member: &MemberState,
     id: u64,
@@ -111,7 +112,8 @@ pub async fn update(
     id: u64,
     peer_urls: Vec<String>,
 ) -> Result<Vec<Member>, Error> {
-    // etcd before 3.5.31 and 3.6.12 takes this field from the entry too. Later releases ignore it.
+    // etcd before 3.5.31 and 3.6.12 also updates `is_learner` from the entry, so send the current value. Later releases
+    // ignore the field.
     let is_learner = state.cluster().members.get(&id).is_some_and(|member| member.is_learner);
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
     propose(state, ConfChangeKind::UpdateNode, id, member.json()).await
@@ -126,7 +128,7 @@ pub async fn promote(member: &MemberState, id: u64) -> Result<Vec<Member>, Error
     let promoted = promote_locally(member, id).await;
     match &promoted {
         Ok(_) => member.metrics.learner_promote_successes.inc(),
-        // The caller asks the leader next, and the leader counts the result.
+        // The caller forwards the request to the leader, which records the result in its own metrics.
         Err(Error::NotLeader) => {}
         Err(error) => {
             let failures = &member.metrics.learner_promote_failures;
@@ -189,7 +191,7 @@ pub fn check_add(member: &MemberState, is_learner: bool) -> Result<(), Error> {
         return Ok(());
     }
     let voters = Voters::from_cluster(&member.cluster.read());
-    // A single member may always get a second one. Otherwise the cluster could never grow.
+    // A single-member cluster may always add a second member. Otherwise the cluster could never grow.
     let grows = voters.all == 1 && voters.started == 1;
     let enough = is_learner || grows || voters.started >= quorum(voters.all + 1);
     refuse_unless(enough, "add")?;
@@ -239,7 +241,7 @@ pub fn check_remove(state: &MemberState, id: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// How many of these members have been connected for long enough. This member always counts.
+/// Counts the members in `ids` that have been connected long enough to be healthy. The local member always counts.
 fn count_connected(member: &MemberState, ids: &[u64]) -> usize {
     let healthy = |id: &u64| {
         let since = member.peers.active_since(*id);

@@ -1,4 +1,4 @@
-//! The members and the version of the cluster, and requests to its leader.
+//! Cluster membership, the cluster version, and requests to the leader.
 
 pub mod downgrade;
 pub mod leader;

@@ -1,14 +1,15 @@
-//! Keeps the data equal to those of etcd 3.5 and 3.6, which apply some entries that etcd 3.7 and etched refuse.
+//! Prevents the local data from diverging from that of etcd 3.5 and 3.6 members, which apply some entries that etcd 3.7
+//! and etched reject.
 //!
 //! ```text
-//! request at this member ──> would apply refuse it, for a permission or an alarm? ──> refused without an entry
-//!                       └──> does it read at a revision? ──> the entry repeats that read where all releases check it
-//! entry of an older member ──> refused here, but perhaps not there ──> the members compare their hashes
-//!                          └──> the same for a change of users, which no hash covers ──> an error in the log
+//! local request ──> would apply reject it because of a permission or an alarm? ──> rejected without an entry
+//!               └─> reads at a revision? ──> the entry repeats the read in a nested Txn, which all releases check
+//! entry from an older member ──> rejected locally, but perhaps applied by that member ──> members compare hashes
+//!                            └─> likewise, but a change of users, which no hash covers ──> an error is logged
 //! ```
-//! This happens only at the cluster versions 3.5 and 3.6, and the first step also during the NOSPACE alarm.
-//! Apply itself never changes, and clients get the same responses.
-//! `docs/decisions/0150-entries-that-older-members-apply.md` has the reasons.
+//! These measures are taken only at cluster versions 3.5 and 3.6, except that the first check also runs during a
+//! NOSPACE alarm. They change neither the behavior of apply nor the responses to clients. See
+//! `docs/decisions/0150-entries-that-older-members-apply.md` for the reasons.
 
 use etched_apply::applier::alarm_error;
 use etched_apply::error::Error;
@@ -70,7 +71,7 @@ impl MemberState {
             let alarm = alarm_error(&self.cluster(), &request);
             let refusal = alarm.or_else(|| self.auth.authorize(&caller, asked?, self).err());
             if !is_current && (refusal.is_some() || is_only_check) {
-                // This member may lag behind a change that the client already knows.
+                // This member may not yet have applied a change that the client has already observed.
                 self.wait_for_linearizable_read().await?;
                 is_current = true;
                 continue;
@@ -79,7 +80,8 @@ impl MemberState {
                 (Some(error), _) => Prepared::Refused(error),
                 (None, None) => Prepared::Entry { data, has_guard: false },
                 (None, Some(guard)) => {
-                    // Protobuf appends the operations of a second message to those of the first.
+                    // When two protobuf messages are concatenated, their repeated fields are concatenated too. This
+                    // appends the guard to each branch of the transaction.
                     let body = [body, &guard.encode_to_vec()].concat();
                     let data = raft_request::encode_with_caller(id, &caller, kind, &body);
                     Prepared::Entry { data, has_guard: true }
@@ -108,7 +110,7 @@ impl MemberState {
         let decoded = raft_request::decode(entry.data.clone()).ok();
         let request = decoded.and_then(|decoded| decoded.request);
         let as_root = self.auth.authorize(caller, Action::Admin, self);
-        // etcd 3.5 also accepts a deleted user for a moment.
+        // etcd 3.5 also accepts requests from a deleted user for a short time.
         let is_unchecked = self.has_alarm_in_3_5()
             || (as_root == Err(Error::UserNotFound) && self.allows_etcd_3_5());
         let is_disputed = match (&request, error) {
@@ -124,7 +126,7 @@ impl MemberState {
                 false
             }
             (Some(request), Error::Compacted | Error::FutureRevision) => lacks_guard(request),
-            // Only unusual requests, such as deeply nested transactions, are not decoded here.
+            // `request` is `None` only for unusual requests, such as deeply nested transactions.
             (None, _) | (Some(Request::Txn(_)), Error::NoSpace | Error::PermissionDenied) => true,
             (_, Error::NoSpace | Error::Corrupt) => self.allows_etcd_3_5(),
             (_, Error::PermissionDenied | Error::UserEmpty | Error::AuthOldRevision) => {

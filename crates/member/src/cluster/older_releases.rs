@@ -1,10 +1,10 @@
-//! Decides whether this member may enter a cluster in which a peer runs an older release of etcd.
+//! Decides whether this member may join a cluster in which a peer runs an older release of etcd.
 //!
 //! The check runs only for a conversion and for a join, so a restart is never refused.
 
 use etched_cluster::version::{OLDEST_MEMBER, Version};
 
-/// The known conditions of the local member and its cluster.
+/// The facts about the local member and its cluster that determine which etcd releases are safe as peers.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterConditions {
     /// Whether authentication is known to be enabled.
@@ -37,10 +37,10 @@ enum Reason {
     Learners,
 }
 
-/// Checks the `release` of the member `name`, and warns if a later patch release has fewer differences.
+/// Checks that the `release` of the peer `name` is safe. Warns if a later patch release behaves more like etched.
 ///
 /// # Errors
-/// Why the data of both members could diverge, and what to do.
+/// Describes how the data of the two members could diverge, and the remedy.
 pub fn check(name: &str, release: &str, own: ClusterConditions) -> Result<(), UnsafeRelease> {
     // An etched member with the `HoldClusterVersion` gate adds this suffix.
     let version = Version::parse(release).filter(|_| !release.ends_with("+held"));
@@ -60,7 +60,7 @@ pub fn check(name: &str, release: &str, own: ClusterConditions) -> Result<(), Un
 
 /// Describes what [`check`] might reject at this cluster version, for use when the members' releases are unknown.
 pub fn possible_refusal(cluster_version: &str, own: ClusterConditions) -> Option<String> {
-    // A new cluster has no version, or 3.0, for some seconds.
+    // For its first few seconds, a new cluster has either no version or version 3.0.
     let oldest = Version::parse(cluster_version).filter(|version| !is_below(*version, "3.4.0"));
     let reason = reason(oldest.unwrap_or(OLDEST_MEMBER), own)?;
     let releases = match reason {

@@ -27,7 +27,8 @@ pub fn initial_version(member: &MemberState) -> Option<ClusterVersionSetRequest>
 /// Returns the server version that is reported to peers.
 pub fn for_peers(member: &MemberState) -> String {
     let ClusterVersions { cluster, target } = cluster_and_target(member);
-    // A downgrade already pins the cluster version, and it needs to see which members have not been replaced yet.
+    // Report the real version during a downgrade. The downgrade already pins the cluster version, and the leader needs
+    // to see which members have not been replaced yet.
     let holds = member.config.has(Gate::HoldClusterVersion) && target.is_none();
     match cluster.and_then(held_version).filter(|_| holds) {
         Some(version) => format!("{version}+held"),

@@ -31,21 +31,22 @@ pub async fn fetch_versions(
     serde_json::from_slice(&response.body).ok()
 }
 
-/// What the other members run.
+/// A summary of the releases that the peers run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerReleases {
     /// Every peer runs an etched release later than 0.1.1.
     AllRecent,
     /// Every peer that responded runs such a release, but some peers did not respond.
     SomeUnreachable,
-    /// At least one is etcd or an earlier release.
+    /// At least one peer runs etcd or an earlier etched release.
     SomeOlder,
 }
 
 /// Queries all peers concurrently. Only recent etched releases identify themselves in a response header.
 pub async fn peer_releases(state: &MemberState, timeout: Duration) -> PeerReleases {
     let release = async |member: &Member| {
-        // A verified client would reject etcd's response while the raft streams are not open yet.
+        // A client that requires proof of the recipient's identity would reject etcd's response until the raft streams
+        // are open.
         let history = state.history_header();
         let client =
             state.peers.client.for_unverified_recipient(state.cluster_id, member.id, history);

@@ -57,7 +57,7 @@ impl<'m> Proposer<'m> {
         self.0.cluster()
     }
 
-    /// The version of this server, as the other members know it.
+    /// Returns the server version that this member reports to its peers.
     pub(crate) fn own_version(self) -> Option<Version> {
         Version::parse(&own_version::for_peers(self.0))
     }
@@ -71,7 +71,7 @@ impl<'m> Proposer<'m> {
         compaction::propose(self.0, NoCredentials, request).await?.result.map(drop)
     }
 
-    /// Does not wait for the outcome.
+    /// Proposes to disarm a member's NOSPACE alarm, without waiting for the outcome.
     pub(crate) fn disarm_nospace(self, member_id: u64) {
         self.0.propose_alarm(AlarmAction::Deactivate, member_id, AlarmType::Nospace as i32);
     }

@@ -33,11 +33,12 @@ pub fn may_serve_without_quorum(member: &MemberState) -> bool {
     member.cluster.read().members.contains_key(&member.member_id) && !root_user::is_missing(member)
 }
 
-/// Proposes the attributes until that succeeds or the server stops. If the root user is missing, it is created too.
+/// Proposes this member's attributes, retrying until the proposal succeeds or the server stops. Then creates the root
+/// user if it is missing.
 pub async fn run(member: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
     let request = attributes(&member).encode_to_vec();
-    // Wait for an entry from a leader. A member that served clients without one would later look as if it had been
-    // restored.
+    // Wait until an entry from a leader has been applied. A member that served clients before that would later look as
+    // if it had been restored.
     while member.repair.history.lock().last() == (0, 0) {
         if !wait_unless_stopped(member.config.heartbeat_interval / 4, &mut stopped).await {
             return;

@@ -1,7 +1,7 @@
 //! Logs changes of members, cluster version and alarms, with etcd's messages and fields.
 //!
-//! A start applies some entries again. Their changes are not logged a second time ([`without_logging`]). Instead,
-//! [`state`] logs the result.
+//! Startup replays some entries. Their changes are not logged a second time ([`without_logging`]). Instead, [`state`]
+//! logs the result.
 
 use etched_cluster::conf_change::Change;
 use etched_cluster::member::Member;
@@ -86,7 +86,7 @@ pub(crate) fn change(member: &MemberState, change: &Change) {
     }
 }
 
-/// Logs a new cluster version, or the first one.
+/// Logs a change of the cluster version, or the initial version.
 pub(crate) fn version(member: &MemberState, before: Option<&str>, now: &str) {
     let (cluster_id, own) = ids(member);
     match before {
@@ -106,7 +106,7 @@ pub(crate) fn version(member: &MemberState, before: Option<&str>, now: &str) {
     }
 }
 
-/// Logs that an alarm is raised, and what to do about it. etcd does not log this.
+/// Logs that an alarm was raised, with advice for the operator. etcd has no equivalent message.
 pub(crate) fn alarm(member: u64, kind: i32) {
     let member = format!("{member:x}");
     match AlarmType::try_from(kind) {

@@ -1,6 +1,7 @@
-//! Finds the settings of a member that do not fit its cluster, for the log and for `etched_setting_warning`.
+//! Finds settings that conflict with the member's cluster. They are reported in the log and in the
+//! `etched_setting_warning` metric.
 //!
-//! None of them prevents a start, because each can be intended.
+//! None of these settings prevents startup, because each may be intentional.
 
 use std::net::IpAddr;
 
@@ -30,7 +31,8 @@ pub fn other_stored_peer_urls(member: &MemberState) -> Option<Vec<String>> {
     (!is_same && *given != Config::default().advertise_peer_urls).then_some(stored)
 }
 
-/// Returns whether the flags list other members, although the data belongs to a cluster that never had any.
+/// Returns whether the flags list other members, although the data belongs to a cluster that has only ever had this
+/// member.
 pub fn is_separate_cluster(member: &MemberState) -> bool {
     let cluster = member.cluster();
     let is_alone = cluster.members.keys().eq([&member.member_id]) && cluster.removed.is_empty();

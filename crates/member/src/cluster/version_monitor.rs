@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Downgrade ENABLE ──> entry DowngradeInfoSet ──> apply: row `downgrade`
-//!                                                   │ the leader looks every few seconds: `decide`
+//!                                                   │ the leader checks every few seconds: `decide`
 //!                                                   v
 //! row `clusterVersion` <── apply <── entry ClusterVersionSet (the target)
 //! ```
@@ -113,7 +113,7 @@ pub(crate) async fn watch_downgrade(config: &Config, proposer: Proposer<'_>) {
     }
 }
 
-/// Whether the servers of all members have the target version of the downgrade.
+/// Returns whether every member runs the target version of the downgrade.
 fn all_members_have(versions: Vec<(u64, Option<Version>)>, target: Version) -> bool {
     let mut all = true;
     for (id, version) in versions {

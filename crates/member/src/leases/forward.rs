@@ -18,15 +18,16 @@ pub const NOT_APPLIED: &str = "waiting for node to catch up its applied index ha
 /// Placeholder TTL for a renewal whose result is not known yet.
 const UNCERTAIN: i64 = -1;
 
-/// Leases to renew in one request. Members that run etcd read it as a `LeaseKeepAliveRequest`: they ignore the last
-/// fields, and renew only the first lease.
+/// A request to renew several leases. etcd members decode it as a `LeaseKeepAliveRequest`, so they ignore the
+/// additional fields and renew only the first lease.
 #[derive(Clone, PartialEq, Message)]
 struct RenewLeasesRequest {
     #[prost(int64, tag = "1")]
     id: i64,
     #[prost(sfixed64, repeated, tag = "1001")]
     others: Vec<i64>,
-    /// The sender accepts [`UNCERTAIN`] for a single lease too. Otherwise the leader waits until it is certain.
+    /// Whether the sender accepts [`UNCERTAIN`] even if the request has only one lease. If not, the leader waits until
+    /// the result is certain.
     #[prost(bool, tag = "1002")]
     is_batch: bool,
 }
@@ -48,9 +49,9 @@ struct RenewLeasesResponse {
 
 /// The leader's response to forwarded renewals.
 pub(super) struct ForwardedRenewals {
-    /// The results of all leases, or only of the first one.
+    /// The result for each lease, or only for the first lease if the leader does not support batches.
     pub(super) renewed: Vec<RenewedTtl>,
-    /// The leader is known to renew several leases in one request.
+    /// Whether the response shows that the leader can renew several leases per request.
     pub(super) supports_batches: bool,
 }
 

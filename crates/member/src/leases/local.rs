@@ -21,7 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Renews leases, and returns the result for each.
 ///
 /// # Errors
-/// [`Error::NotLeader`]: the leader has to renew all of these leases. [`Error::Timeout`], [`Error::Stopped`].
+/// [`Error::NotLeader`]: the caller must forward all of these renewals to the leader. [`Error::Timeout`],
+/// [`Error::Stopped`].
 pub async fn renew(member: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>, Error> {
     let mut with_checkpoint = Vec::new();
     for part in ids.chunks(CHECKPOINTS_PER_PROPOSAL) {
@@ -40,7 +41,7 @@ pub async fn renew(member: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
     }
     // A former leader must not confirm that a lease still exists.
     let changing = member.confirm_leader().await?;
-    // The TTL in a response counts from now, so the leases are renewed once more.
+    // The TTL in the response counts from now, so renew the leases again after the confirmation.
     let mut lessor = lock_lessor(&member.leases).await;
     let renew = |id: &i64| {
         let renewed = renew_confirmed(&member.lifecycle, &member.metrics, &mut lessor, *id)?;
@@ -64,7 +65,8 @@ pub(super) fn renew_confirmed(
             metrics.lease_renewed.inc();
             Ok(Some(renewed.ttl))
         }
-        // The revocation of an expired lease may still fail. After it is applied, the response is certain.
+        // The result is uncertain, because the revocation of an expired lease may still fail. It becomes certain once
+        // the revocation is applied.
         Ok(_) | Err(RenewError::Expired) => Ok(None),
         Err(RenewError::LeaseNotFound) => Ok(Some(0)),
         Err(RenewError::NotPrimary) => Err(Error::NotLeader),

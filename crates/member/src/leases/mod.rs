@@ -1,8 +1,8 @@
 //! Renews leases. Only the leader can do this.
 //!
 //! ```text
-//! stream: order of one client's responses ──> queue, rounds: many leases together ──> do I lead? yes: local
-//!                                                                                          └── no: forward
+//! stream (orders one client's responses) ──> queue, rounds (batch many leases) ─┬─ on the leader: local
+//!                                                                               └─ on a follower: forward
 //! ```
 //! A renewal that arrives in time keeps its lease alive, however long it then has to wait:
 //! 1. The leader extends a lease as soon as the renewal arrives. This is harmless even if it has been deposed.

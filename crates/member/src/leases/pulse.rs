@@ -6,8 +6,8 @@
 //! the leases by that time.
 //!
 //! Additional network threads suspend their pulse while no lease is close to expiry, so that idle wakeups do not grow
-//! with the number of cores. Invariant: one thread never suspends its pulse. It sets the limits of the others and wakes
-//! them before its own limit reaches the expiry of a lease.
+//! with the number of cores. Invariant: one thread never suspends its pulse. That thread wakes the suspended threads
+//! and sets their expiry limits before its own limit reaches the expiry time of any lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +32,8 @@ pub async fn run(member: Arc<MemberState>, number: usize) {
 pub async fn run_on_demand(member: Arc<MemberState>, number: usize) {
     let mut last = None;
     loop {
-        // A thread that wakes late has not read its connections yet, so its first pulse keeps the expiry limit set by
-        // the thread that woke it.
+        // A thread that wakes late has not read its connections yet. Its first pulse therefore reuses the expiry limit
+        // that was set by the thread that woke it.
         last = pulse(&member, number, true, last).await.woken.await.ok();
     }
 }

@@ -55,11 +55,12 @@ async fn run(member: Arc<MemberState>) {
     while let Some((ids, mut batch)) = next_batch(&member.leases, &member.raft) {
         // Give a renewal a full attempt even if it has waited long in the queue.
         let deadline = batch[0].deadline.max(Instant::now() + member.config.election_timeout);
-        // The deadline of a renewal that arrives now.
+        // The deadline that a renewal would have if it arrived now.
         let latest = Instant::now() + member.config.request_timeout();
         let result = round(&member, &ids, deadline).await;
         if let (Ok(_), &[id]) = (&result, &ids[..]) {
-            // Older renewals of this lease may have come back from a round that renewed only its first lease.
+            // Older renewals of this lease may have been requeued by a round in which the leader renewed only the first
+            // lease of the batch. This result completes them too.
             let is_older = |renewal: &Renewal| renewal.id == id && renewal.deadline <= latest;
             batch.extend(member.leases.renewals.lock().take(is_older));
         }
@@ -105,7 +106,8 @@ fn next_batch(leases: &Leases, raft: &RaftHandle) -> Option<(Vec<i64>, Vec<Renew
     (!batch.is_empty()).then_some((ids, batch))
 }
 
-/// Returns the results of all leases, or only of the first one.
+/// Runs one round. Returns the result for each lease, or only for the first lease if the leader does not support
+/// batches.
 async fn round(
     member: &MemberState,
     ids: &[i64],

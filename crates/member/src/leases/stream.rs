@@ -1,8 +1,8 @@
 //! Tracks the renewals of one client stream, from request to response.
 //!
 //! ```text
-//! add ──> in a round ──> renewed ──all earlier ones are answered──> answered
-//!            ^   └── uncertain ──pause──┐   └── the result is too old by then ──┐
+//! add ──> in a round ──> renewed ──earlier renewals are answered──> answered
+//!            ^   └── uncertain ──pause──┐   └── the result has become stale ────┐
 //!            └──────────────────────────┴───────────────────────────────────────┘
 //! ```
 //! Each renewal joins a round on arrival, without waiting for earlier ones. Only the responses are ordered, as in etcd.
@@ -54,7 +54,7 @@ pub struct Renewals {
     waiting: VecDeque<PendingRenewal>,
     /// Sequence number of the first renewal in `waiting`.
     first: u64,
-    /// How many in `waiting` are [`State::Responded`].
+    /// Number of renewals in `waiting` whose state is [`State::Responded`].
     out_of_order: usize,
     sender: UnboundedSender<RenewalResult>,
     results: UnboundedReceiver<RenewalResult>,
@@ -113,7 +113,7 @@ impl Renewals {
         self.waiting.is_empty()
     }
 
-    /// When the oldest renewal without a response arrived.
+    /// Returns the arrival time of the oldest renewal that has no response yet.
     pub fn waits_since(&self) -> Option<Instant> {
         self.waiting.front().map(|renewal| renewal.arrived)
     }
@@ -128,7 +128,7 @@ impl Renewals {
         let mut lessor = member.is_leader().then(|| member.leases.lessor.lock());
         for id in ids {
             let renewed = match &mut lessor {
-                // No other member can lead, so this needs no round.
+                // No other member can become the leader, so no confirmation round is needed.
                 Some(lessor) if is_alone => {
                     local::renew_confirmed(&member.lifecycle, &member.metrics, lessor, *id)
                         .ok()
@@ -225,7 +225,8 @@ impl Renewals {
         for (index, renewal) in self.waiting.iter_mut().enumerate() {
             let is_due = renewal.due().is_some_and(|due| due <= now);
             match renewal.state {
-                // Retry all stale results in one round. With a round for each, the leases would expire first.
+                // Retry all stale results in the same round. With one round per result, the leases would expire before
+                // all results were refreshed.
                 State::Renewed { ttl: 1.., at }
                     if now - at > stale && (is_due || is_first_stale) => {}
                 State::Uncertain(_) if is_due => {}

@@ -1,4 +1,4 @@
-//! The [`Phase`] of a running member, the failure that has ended it, and its clock.
+//! The [`Phase`] of a running member, the failure that stopped the member, and its clock.
 
 mod phase;
 
@@ -13,7 +13,8 @@ use crate::state::background::Threads;
 use crate::state::clock;
 pub use phase::{Impairment, Impairments, Phase, StopReason, Transition, WaitReason};
 
-/// After this long without a message from a leader, the quorum may be lost. The operator must then be able to connect.
+/// After this long without a message from a leader, the quorum may be lost, and the operator must be able to connect to
+/// the member.
 const LEADER_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The reason why an essential thread has stopped.
@@ -39,11 +40,11 @@ pub struct Lifecycle {
     pub(crate) started: Instant,
     phase: Sender<Phase>,
     failure: OnceLock<Failure>,
-    /// Until this time, the last message from a leader counts as evidence that the member will be published soon.
+    /// The time until which the last message from a leader counts as evidence that this member will be published soon.
     joins_until: Mutex<Duration>,
     /// Whether gRPC clients may use this member before it is published.
     is_visible: Sender<bool>,
-    /// Threads for single jobs. A stop waits for them.
+    /// Threads for one-off jobs. Shutdown waits for them.
     pub(crate) threads: Threads,
 }
 
@@ -72,7 +73,7 @@ impl Lifecycle {
         self.phase().is_published()
     }
 
-    /// Makes a transition. Returns whether the phase has changed.
+    /// Applies a transition, and returns whether the phase changed.
     pub fn advance(&self, transition: Transition) -> bool {
         self.phase.send_if_modified(|phase| {
             let next = phase.next(transition);
@@ -80,12 +81,12 @@ impl Lifecycle {
         })
     }
 
-    /// The phase and its changes, for a receiver that may outlive the member.
+    /// Subscribes to phase changes. The receiver may outlive the member.
     pub fn subscribe(&self) -> Receiver<Phase> {
         self.phase.subscribe()
     }
 
-    /// Waits for a phase that `matches`.
+    /// Waits for a phase that satisfies `matches`.
     pub async fn wait_for(&self, matches: impl Fn(Phase) -> bool) -> Phase {
         let mut phase = self.subscribe();
         *phase.wait_for(|phase| matches(*phase)).await.expect("self has the sender")
@@ -100,7 +101,7 @@ impl Lifecycle {
         *self.joins_until.lock() = self.now() + LEADER_SILENCE_MAX;
     }
 
-    /// Whether a leader has sent a message in the last seconds.
+    /// Returns whether a leader has sent a message within the last few seconds.
     pub(crate) fn hears_leader(&self) -> bool {
         *self.joins_until.lock() > self.now()
     }
@@ -109,7 +110,8 @@ impl Lifecycle {
         self.is_visible.send_replace(is_visible);
     }
 
-    /// Waits until gRPC clients may use this member: it is published, or no other member is better for them.
+    /// Waits until gRPC clients may use this member, either because it is published or because no other member can
+    /// serve them better.
     pub async fn visible(&self) {
         tokio::select! {
             () = self.published() => {}
@@ -117,7 +119,7 @@ impl Lifecycle {
         }
     }
 
-    /// Waits until an unpublished member has been visible, and is hidden again.
+    /// Waits until this unpublished member becomes visible and is then hidden again.
     pub async fn hides_again(&self) {
         self.wait_for_visibility(true).await;
         self.wait_for_visibility(false).await;
@@ -125,7 +127,7 @@ impl Lifecycle {
 
     async fn wait_for_visibility(&self, wanted: bool) {
         let mut is_visible = self.is_visible.subscribe();
-        // There is no error, because `self` has the sender.
+        // Waiting cannot fail, because `self` owns the sender.
         let _ = is_visible.wait_for(|is_visible| *is_visible == wanted).await;
     }
 
@@ -137,7 +139,7 @@ impl Lifecycle {
         }
     }
 
-    /// Stops the member. Later failures follow from the first one, so only that is kept.
+    /// Stops the member. Only the first failure is recorded, because later failures are consequences of it.
     pub(crate) fn fail(&self, failure: Failure) {
         self.failure.get_or_init(|| failure);
         self.advance(Transition::Stop(StopReason::Failed));

@@ -1,11 +1,12 @@
-//! What a member is doing, and why. Its ports for clients, its probes and its metric of the state follow from this value.
+//! The phase of a member, which says what the member is doing and why. The client ports, the health probes and the
+//! state metric all depend on the phase.
 //!
 //! ```text
 //! Starting <──> Waiting <──> Repairing
 //!    └──> CatchingUp ──> Serving <──> Impaired
 //!             └─────────────┴────────────┴──> Stopping
 //! ```
-//! Each run of a member begins with `Starting`. The supervisor decides whether another one follows `Stopping`.
+//! Each run of a member begins with `Starting`. The supervisor decides whether to start another run after `Stopping`.
 
 use std::fmt;
 
@@ -44,7 +45,7 @@ pub enum WaitReason {
     Outvoted,
 }
 
-/// Why a running member cannot serve all calls, the most serious reason first.
+/// The reasons why a running member cannot serve all calls, in order of decreasing severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Impairment {
     /// The member has not reached a quorum since it started.
@@ -57,11 +58,11 @@ pub enum Impairment {
     Electing,
     /// A leader is known, but it does not return a read index.
     CutOff,
-    /// Committed entries wait, and none was applied for an election timeout.
+    /// Committed entries are pending, and none has been applied for an election timeout.
     Behind,
     /// `Electing`, `CutOff` or `Behind` has ended, but the member has not caught up with a read index since.
     Recovering,
-    /// Only with the gate `StopGRPCServiceOnDefrag`.
+    /// A defragmentation is running. Set only with the `StopGRPCServiceOnDefrag` gate.
     Defragmenting,
 }
 
@@ -75,7 +76,7 @@ pub enum StopReason {
     Requested,
     /// The cluster has removed the member for good.
     Removed,
-    /// Raft has installed a snapshot of the leader, on which the member restarts.
+    /// Raft has installed a snapshot from the leader, and the member restarts from that snapshot.
     Snapshot,
     Failed,
 }
@@ -111,7 +112,7 @@ impl Phase {
             {
                 self.with(impairment, holds)
             }
-            // The other reasons lead to a faster shutdown, so they override a requested stop.
+            // Any other stop reason leads to a faster shutdown, so it overrides a requested stop.
             (_, Stop(reason))
                 if matches!(self.stop_reason(), None | Some(StopReason::Requested)) =>
             {
@@ -155,7 +156,8 @@ impl Phase {
         self.has(Impairment::Electing) || self.has(Impairment::CutOff)
     }
 
-    /// Whether calls that need a quorum would wait here, while another member may serve them.
+    /// Returns whether calls that need a quorum would block on this member, although another member might be able to
+    /// serve them.
     pub fn is_unfit(self) -> bool {
         self.lacks_quorum()
             || [Impairment::Unpublished, Impairment::Behind, Impairment::Recovering]
@@ -172,7 +174,7 @@ impl Phase {
         if let Self::Stopping { reason, .. } = self { Some(reason) } else { None }
     }
 
-    /// Appends the metric of the state, in the text format of Prometheus.
+    /// Appends the member state metric in the Prometheus text format.
     pub fn render(self, text: &mut String) {
         let (state, reason, _) = self.describe();
         Family::new(

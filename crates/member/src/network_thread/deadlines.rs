@@ -1,4 +1,4 @@
-//! Deadlines of requests: one timer for all requests of a network thread.
+//! Request deadlines, with one shared timer per network thread.
 //!
 //! ```text
 //! Timeout::poll ─register──> TimerQueue (by deadline) ──first one is due──> run() ──> wakes the future
@@ -7,7 +7,7 @@
 //! often the only one. Here, a request that completes in time only inserts and removes a map entry. The thread's timer
 //! stays armed, and moves to the next deadline when it fires.
 //!
-//! Invariant: `armed` is at or before the first deadline that waits.
+//! Invariant: `armed` is at or before the earliest registered deadline.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ thread_local! {
 struct TimerQueue {
     wakers: BTreeMap<Key, Waker>,
     next: u64,
-    /// When the timer goes off; none while it waits for the first deadline.
+    /// The time at which the timer fires, or `None` if the timer is idle until a deadline is registered.
     armed: Option<Instant>,
     /// Tells the timer that `armed` has changed.
     rearmed: Rc<Notify>,
@@ -65,11 +65,12 @@ pub async fn run() {
     loop {
         match WAITING.with_borrow(|waiting| waiting.armed) {
             None => earlier.notified().await,
-            // After the deadline, or after an earlier one was added, the loop checks which deadlines are over.
+            // Wake up when the deadline passes or an earlier deadline is registered. The code below then checks which
+            // deadlines have expired.
             Some(armed) => drop(tokio::time::timeout_at(armed, earlier.notified()).await),
         }
         let now = Instant::now();
-        // The wakers run outside of the borrow, because they may run code that borrows it again.
+        // Call the wakers after releasing the `RefCell` borrow, because they may run code that borrows the queue again.
         let due = WAITING.with_borrow_mut(|waiting| waiting.take_expired(now));
         due.into_iter().for_each(Waker::wake);
     }
@@ -111,7 +112,7 @@ impl<F: Future> Future for Timeout<F> {
     }
 }
 
-/// An entry among the waiting deadlines. Dropping it removes the entry.
+/// A registration in the timer queue, which is removed on drop.
 struct Entry(Option<Key>);
 
 impl Entry {
@@ -128,7 +129,8 @@ impl Entry {
 impl Drop for Entry {
     fn drop(&mut self) {
         let Some(key) = self.0 else { return };
-        // The thread may be ending, and its thread-locals with it. The waker is dropped outside of the borrow.
+        // Use `try_with`, because the thread may be exiting and its thread-locals may already be destroyed. Drop the
+        // waker only after releasing the borrow.
         let _ = WAITING.try_with(|waiting| {
             let waker = waiting.borrow_mut().wakers.remove(&key);
             drop(waker);
@@ -143,7 +145,7 @@ mod tests {
 
     use super::*;
 
-    /// Runs `test` and the timer on one thread. The time passes only while both wait.
+    /// Runs `test` and the timer on one thread. The clock is paused, and advances only while both are waiting.
     fn with_timer(test: impl Future<Output = ()>) {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");

@@ -1,8 +1,8 @@
 //! Passes proposals from a network thread to the raft thread, and responses back, in batches.
 //!
 //! ```text
-//! tasks of the thread ──propose──> Mailbox ──once all that were ready have run──> Inbox ──> raft thread
-//! tasks of the thread <──complete── Mailbox <──one message for each batch── apply
+//! tasks of the thread ──propose──> Mailbox ──after all ready tasks have run──> Inbox ──> raft thread
+//! tasks of the thread <──complete── Mailbox <──one message per batch── apply
 //! ```
 //! Each thread is therefore woken once per batch instead of once per request. If many requests arrive together, the
 //! first one does not end up in a batch of its own.
@@ -106,7 +106,7 @@ impl Mailbox {
         shared_read
     }
 
-    /// Passes a batch of outcomes to the thread, and empties it.
+    /// Moves all outcomes from `batch` to this mailbox's network thread.
     pub(crate) fn deliver(&self, batch: &mut Vec<(oneshot::Sender<Outcome>, Outcome)>) {
         self.outcomes.lock().append(batch);
         self.has_outcomes.notify_one();

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 
-/// The first address in `--initial-advertise-peer-urls` that others can reach. None when the gate is off or when there
-/// is no such address; then the system chooses.
+/// Returns the first IP address in `--initial-advertise-peer-urls` that peers can reach. Returns `None` if the gate is
+/// disabled or there is no such address, in which case the operating system chooses the source address.
 pub fn local_address(config: &Config) -> Option<IpAddr> {
     if !config.has(Gate::SetMemberLocalAddr) {
         return None;

@@ -35,8 +35,8 @@ use crate::state::member::MemberState;
 
 /// The error text for messages that arrive during shutdown.
 const STOPPING: &str = "the server is stopping";
-/// Why a snapshot message without data is refused.
-const WITHOUT_DATABASE: &str = "a snapshot comes with its database";
+/// The error text for a snapshot message that arrives without its data.
+const WITHOUT_DATABASE: &str = "a snapshot message must include its database";
 
 /// Puts a message of another member into the inbox.
 ///
@@ -138,7 +138,8 @@ impl TransportEvents {
 impl Raft for TransportEvents {
     fn process(&self, message: Message) -> Result<(), MessageRefused> {
         if send_snapshot::is_snapshot(&message) {
-            // Otherwise the WAL would get a snapshot mark without a matching store, and every later startup would fail.
+            // Reject a snapshot message without data. Otherwise the WAL would record a snapshot mark without a matching
+            // store, and every later startup would fail.
             return Err(MessageRefused::Other(WITHOUT_DATABASE.to_owned()));
         }
         self.enqueue(message)
@@ -285,7 +286,7 @@ pub async fn transfer_leadership(member: &MemberState, to: u64, wait: Duration) 
     true
 }
 
-/// The voter that has been connected for longest.
+/// Returns the voter that has been connected the longest.
 pub fn longest_connected(state: &MemberState) -> Option<u64> {
     let cluster = state.cluster.read();
     let voters = cluster.members.values().filter(|member| !member.is_learner);

@@ -1,8 +1,8 @@
 //! Receives a snapshot from the leader, builds a new store from it, and installs that store on restart.
 //!
 //! ```text
-//! Transport ── rows, or etcd's database ──> thread ──> new store: snap/<index>.snap.db ──> raft ──> mark in the log ──> restart
-//! start: the log's newest mark is above the store, and its file is there ── rename ──> store
+//! Transport ── rows or etcd database ──> thread ──> store snap/<index>.snap.db ──> raft ──> WAL mark ──> restart
+//! startup: the WAL's newest mark is ahead of the store, and the snapshot file exists ── rename ──> store
 //! ```
 //! A member that needs a snapshot is far behind, so its data is out of date. It restarts on the new store within the
 //! same process, because that is simpler than replacing all data while readers are using it
@@ -99,7 +99,7 @@ pub async fn receive(
             received::observe_save(began.elapsed());
         }
         if done.send(written).is_err() && is_there {
-            // The leader has closed the connection, so raft gets no message for this store.
+            // The leader has closed the connection, so raft will not receive a snapshot message for this store.
             member_state.peers.received.discard(
                 &RealDisk,
                 mark.index,
@@ -122,10 +122,10 @@ pub async fn receive(
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A snapshot that is being received: rows, or a database of etcd.
+/// A snapshot that is being received, either as a stream of rows or as an etcd database file.
 pub struct IncomingSnapshot {
     pub are_rows: bool,
-    /// The pieces, and None after the last one.
+    /// The chunks of the snapshot, followed by `None`.
     pub chunks: mpsc::Receiver<Option<Bytes>>,
 }
 
@@ -310,8 +310,9 @@ fn write_to_file<D: Disk>(disk: &D, path: &Path, mut incoming: IncomingSnapshot)
     Ok(())
 }
 
-/// At a start: if the newest snapshot mark of the log belongs to a received snapshot, puts its store in place of the
-/// older one, and returns its index. Removes all other received files.
+/// Installs a received snapshot at startup. If the newest snapshot mark in the WAL belongs to a received snapshot,
+/// replaces the old store with that snapshot's store, and returns the snapshot's index. Removes all other received
+/// files.
 ///
 /// Calls `close_store` just before the older store is replaced. On an SMB share, a rename onto an open file fails and
 /// deletes that file.
@@ -352,7 +353,7 @@ pub(crate) fn install<D: Disk>(
         disk.sync_dir(directory).map_err(failed("sync"))?;
     }
     for name in found {
-        // A file that cannot be removed is removed by the next start.
+        // If a removal fails, the next startup retries it.
         let _ = disk.remove(&directory.join(name));
     }
     if wanted.is_some() {

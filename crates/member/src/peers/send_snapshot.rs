@@ -1,12 +1,12 @@
 //! Sends snapshots to members that are too far behind for the log.
 //!
 //! ```text
-//! raft thread: view of the store's file ──> offer ──> MsgSnap ──> thread: rows, or a database for etcd ──> Transport
+//! raft thread: view of the database file ──> offer ──> MsgSnap ──> thread: rows, or a database for etcd ──> Transport
 //! ```
-//! The view stays at one index while the store changes. The snapshot is made while it is sent.
+//! The view remains fixed at one index while the store changes. The snapshot is encoded as it is being sent.
 //!
-//! The view is that of the last commit, so a snapshot does not wait for a flusher that is behind. A leader keeps the
-//! entries after that commit in its log.
+//! The view shows the last commit of the database file, so a snapshot does not have to wait for a lagging flusher. The
+//! leader retains the entries after that commit in its log.
 
 use std::io;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ const CHANNEL_CAPACITY: usize = 8;
 /// A view that is not sent within this time is dropped, because it prevents the database file from reusing pages.
 const OFFER_TTL: Duration = Duration::from_secs(30);
 
-/// The views that are offered to raft for other members, each with the time of the offer.
+/// The database views offered to raft as snapshots, keyed by peer id, each with the time of the offer.
 #[derive(Default)]
 pub(crate) struct SnapshotSender {
     offered: FxHashMap<u64, (Arc<View>, Instant)>,
@@ -45,7 +45,7 @@ impl SnapshotSender {
     /// for the snapshot again after the next heartbeat.
     pub(crate) fn offer(&mut self, store: &Store, node: &mut Node, peer: u64) {
         let view = store.storage.view();
-        // A member ignores a snapshot from before it was added.
+        // A peer ignores a snapshot that was taken before the peer was added to the cluster.
         let has_peer = view.conf_state().is_some_and(|members| {
             members.voters.contains(&peer) || members.learners.contains(&peer)
         });
@@ -57,7 +57,7 @@ impl SnapshotSender {
         }
     }
 
-    /// Removes and returns the view for a MsgSnap. None if there is none for it any more.
+    /// Removes and returns the view that matches a MsgSnap, or `None` if that view is no longer held.
     pub(crate) fn take(&mut self, message: &Message) -> Option<Arc<View>> {
         let (view, _) = self.offered.remove(&message.to())?;
         (announced_mark(message)?.index == view.applied().index).then_some(view)
@@ -115,7 +115,7 @@ pub(super) fn send(member: &MemberState, mut message: Message, view: &View) {
         }
     });
     let Err(error) = written else { return };
-    tracing::warn!("remote-peer-id" = %format!("{to:x}"), error = %error, "failed to make a snapshot");
+    tracing::warn!("remote-peer-id" = %format!("{to:x}"), error = %error, "failed to create a snapshot");
     match parts {
         // The receiver must not mistake the partial data for a complete snapshot.
         Some(sender) => drop(sender.blocking_send(Err(io::Error::other(error.to_string())))),

@@ -15,7 +15,8 @@ use crate::cluster::report;
 use crate::state::clock;
 
 /// For a member that lags by more than `--snapshot-catchup-entries`, the leader retains entries up to twice the size of
-/// its store, and at least this many bytes. Beyond that, a snapshot costs the member less time and space.
+/// the store, or up to this many bytes if that is more. Beyond that limit, a snapshot costs the member less time and
+/// space than the entries.
 const BACKLOG_BYTES_MIN: usize = 16 << 20;
 
 impl<D: Disk> RaftThread<D> {
@@ -31,7 +32,7 @@ impl<D: Disk> RaftThread<D> {
             crate::store::database::removals::append(&mut self.committed, entries);
         }
         let waited = self.committed.len();
-        // A snapshot's membership is newer than any pending change.
+        // Stop while a snapshot is being installed, because its membership is newer than any pending change.
         while !self.committed.is_empty() && !self.node.is_installing() {
             let is_request = |entry: &&Entry| entry.kind == EntryKind::Normal;
             match self.committed.iter().take_while(is_request).count() {
@@ -72,9 +73,11 @@ impl<D: Disk> RaftThread<D> {
         let node = &mut self.node;
         let in_raft = || node.apply_conf_change(&change);
         let result = self.apply.lock().apply.apply_conf_change(entry, &change, in_raft)?;
-        // Before a new member can acknowledge a write, reads must know that this member is not alone.
+        // Update the status now. Reads must see that this is no longer a single-member cluster before a new member can
+        // acknowledge a write.
         self.update_status();
-        // If this was a single-member cluster until now, the apply thread does not know about a compaction in progress.
+        // Wake the apply thread. If this was a single-member cluster until now, that thread is unaware of any
+        // compaction in progress.
         self.apply.push(Job::Sweep);
         match &result {
             Ok((done, _)) if entry.index <= self.member.raft.replayed => {

@@ -16,22 +16,22 @@ const PROBE_TICKS: u64 = 3;
 /// is.
 const CUT_OFF_MIN: Duration = Duration::from_secs(2);
 
-/// For how long this member has waited for each kind of progress.
+/// How long this member has been waiting for each kind of progress.
 #[derive(Debug, Default)]
 pub(super) struct Waits {
     ticks: u64,
     leader: Duration,
-    /// Time spent waiting for a read index since a client of this follower needed the leader.
+    /// Time spent waiting for a read index, measured from when a client of this follower first needed the leader.
     confirmation: Duration,
     /// Time spent waiting for any log entry to be applied. Reads still succeed while the disks of a quorum hang, so
-    /// only this reveals that writes are stuck.
+    /// only this wait time reveals that writes are stuck.
     appended: Duration,
     /// Time spent waiting for a committed entry to be applied.
     committed: Duration,
     /// The last read index. It reveals commits that are missing from the local log.
     read_index: u64,
-    /// The member counts as recovering until it has applied this index. It is the first read index received after the
-    /// impairment, or `u64::MAX` while that read index is pending.
+    /// After an impairment, the member counts as recovering until it has applied this index. The value is the first
+    /// read index received after the impairment, or `u64::MAX` until that read index arrives.
     recovers_at: u64,
     /// Whether the impairments must be re-evaluated. Set on each tick, and while any impairment is active.
     needs_update: bool,
@@ -79,7 +79,8 @@ impl<D: Disk> RaftThread<D> {
         waits.ticks += 1;
         if (is_probing || waits.recovers_at == u64::MAX) && waits.ticks.is_multiple_of(PROBE_TICKS)
         {
-            // Heartbeats and entries still arrive over a link that works only in the inbound direction.
+            // Probe the leader with a read index request. Incoming heartbeats and entries prove nothing, because the
+            // link may work only in the inbound direction.
             self.node.read_index();
         }
         self.waits.needs_update = true;

@@ -1,8 +1,8 @@
 //! The leader's lease maintenance: revoking expired leases, and checkpointing the remaining TTL of long ones.
 //!
 //! Both are proposed in the leader's own term. If the leader has been deposed, the entries stay in its local log, where
-//! the next leader overwrites them. A leader that is not accepting proposals makes neither, because they would be
-//! forwarded to the next leader.
+//! the next leader overwrites them. A leader that is not accepting proposals creates neither kind of entry, because the
+//! entries would be forwarded to the next leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,8 +20,8 @@ use prost::Message as _;
 use super::RaftThread;
 use crate::store::flush::deletions::{GUARANTEED_TOMBSTONE_BYTES, lease_reserve, tombstone_bytes};
 
-/// Each pass over expired leases reads all unapplied entries. So the delay before the next pass grows by one interval
-/// per this many of them.
+/// Number of unapplied entries that adds one interval to the delay before the next pass over the expired leases. The
+/// delay grows because each pass reads all unapplied entries.
 const UNAPPLIED_PER_PAUSE: u64 = 2000;
 
 /// Timeout for acquiring the lessor lock. Apply holds the lock for longer when it revokes a lease with very many keys.
@@ -33,7 +33,8 @@ pub(super) struct LeaseExpiry {
     pub(super) next_pass: Instant,
     /// The current expiry delay and the time at which it was computed; see [`RaftThread::delay_lease_expiry`].
     delay: (Duration, Instant),
-    /// The tombstone bytes of proposed revocations, and the index at which all of them are in the database file.
+    /// The total tombstone bytes of the proposed revocations, and the log index that the database file must reach to
+    /// contain all of those revocations.
     unstored: (u64, u64),
 }
 
@@ -46,7 +47,8 @@ impl LeaseExpiry {
 impl<D: Disk> RaftThread<D> {
     /// Proposes revocations and checkpoints that are due. Returns the time until the next call.
     pub(super) fn propose_due_leases(&mut self, now: Instant) -> Duration {
-        // A leader that is being replaced proposes none, because its entries would go to the new leader.
+        // A leader that may be losing leadership proposes nothing, because its entries would be forwarded to the new
+        // leader.
         let leads = self.node.is_leader() && self.leadership_check.is_none();
         if !leads || self.node.is_transferring_leadership() || self.is_behind() {
             return EXPIRY_PASS_INTERVAL;
@@ -57,7 +59,8 @@ impl<D: Disk> RaftThread<D> {
         }
         self.delay_lease_expiry(now);
         if self.node.is_quorum_overdue() {
-            // The leader's entries may still reach members whose renewals cannot reach the leader.
+            // Do not revoke leases without recent contact with a quorum. The leader's entries may still reach members
+            // whose renewals cannot reach the leader.
             return EXPIRY_PASS_INTERVAL;
         }
         let has_more = [self.revoke_expired(), self.checkpoint_leases()].contains(&true);
@@ -125,11 +128,11 @@ impl<D: Disk> RaftThread<D> {
         has_more
     }
 
-    /// Skips leases whose tombstones would not fit into the database file. They would block every later change, even a
-    /// compaction. The lessor reports these leases again later.
+    /// Removes from `expired` the leases whose tombstones would not fit into the database file. Revoking them would
+    /// block every later change, even a compaction. The lessor reports these leases again later.
     fn retain_revocable(&mut self, expired: &mut Vec<i64>, lessor: &Lessor) {
         let space = self.member.raft.status.deletion_space.load(Ordering::Acquire);
-        // Records can need twice their bytes in the file.
+        // Records can take up twice their size in the database file.
         let space = space.saturating_sub(2 * self.unstored_bytes() as u64);
         if space >= lease_reserve(lessor) {
             return;
@@ -173,8 +176,8 @@ impl<D: Disk> RaftThread<D> {
         self.node.unapplied().chain(self.next_batch.iter().map(|(_, data)| data.clone()))
     }
 
-    /// Returns whether an entry is a revocation that its user is not permitted to make. If such entries counted, any
-    /// user could keep an expired lease alive.
+    /// Returns whether an entry is a lease revocation that its user is not permitted to make. Expiry must ignore such
+    /// entries, or any user could keep an expired lease alive by proposing them.
     fn is_forbidden(&self, data: &Bytes) -> bool {
         if !raft_request::is_lease_revoke(data) || !self.member.auth.is_enabled() {
             return false;
@@ -198,7 +201,8 @@ impl<D: Disk> RaftThread<D> {
             return false;
         }
         let has_more = due.len() == etched_lease::CHECKPOINTS_PER_PROPOSAL;
-        // Forbidden revocations count here too: a missing checkpoint can only make a lease longer.
+        // Unlike in `revoke_expired`, forbidden revocations are not filtered out. Skipping a checkpoint can only extend
+        // a lease.
         let replaced = expiry::regranted_leases(self.unapplied());
         for skipped in due.extract_if(.., |due| replaced.contains(&due.id)) {
             lessor.skip_checkpoint(skipped.id, now);
@@ -272,7 +276,7 @@ mod tests {
     fn with_the_gate_a_leader_records_what_long_leases_have_to_go() {
         let gate = Feature { name: "LeaseCheckpoint", beta: false, enabled: true };
         let config = Config {
-            // A lease has no checkpoint with less than its whole time before a second has passed.
+            // A checkpoint records less than the full TTL only after at least one second has passed.
             lease_checkpoint_interval: Duration::from_millis(1100),
             features: vec![gate],
             ..testing::config()

@@ -1,8 +1,8 @@
 //! Writes the WAL: on the raft thread for a single member, and on a dedicated log thread in a cluster.
 //!
 //! ```text
-//! alone:  raft thread ── write, sync ── the same thread goes on
-//! others: raft thread ── Job ──> log thread ── write, sync ── Event::Persisted ──> Inbox ──> raft thread
+//! single:  raft thread ── write, sync ── the same thread continues
+//! cluster: raft thread ── Job ──> log thread ── write, sync ── Event::Persisted ──> Inbox ──> raft thread
 //! ```
 //! In a cluster, the raft thread never waits for the disk. Heartbeats, votes and entries keep flowing to peers during a
 //! write, and further appends are batched into one write and one fsync
@@ -31,7 +31,7 @@ use crate::store::database::checkpoint_log::CheckpointLog;
 
 /// A WAL fsync that takes longer than this is logged, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
-/// Pause before the next try to reserve space for the log.
+/// Delay before retrying a failed preallocation of WAL space.
 const RESERVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this many queued bytes, a leader stops appending proposals, so that a blocked disk cannot exhaust memory.
 /// Followers need no such limit, because the leader limits the entries in flight.
@@ -59,7 +59,7 @@ pub(crate) struct Log<D: Disk> {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The state of the log that the raft thread and the log thread share.
+/// The WAL state shared by the raft thread and the log thread.
 struct SharedLog<D: Disk> {
     member: Arc<MemberState>,
     jobs: Inbox<Job>,
@@ -67,18 +67,18 @@ struct SharedLog<D: Disk> {
     waiting_bytes: AtomicUsize,
     /// See [`Log::batch_bytes_max`].
     batch_bytes_max: AtomicUsize,
-    /// The raft thread takes this lock only while the member is alone.
+    /// The raft thread takes this lock only in a single-member cluster.
     writer: Mutex<LockedWriter<D>>,
 }
 
-/// The writer of the log, behind a lock. Only the thread that holds the lock writes.
+/// The WAL writer and its bookkeeping, protected by a lock. Only the thread that holds the lock writes to the WAL.
 struct LockedWriter<D: Disk> {
-    /// None when it is closed.
+    /// `None` once the WAL is closed.
     writer: Option<Writer<D>>,
     /// Durations of the last write; kept to reuse the allocation.
     times: IoTimes,
     next_reserve: Instant,
-    /// Bytes of the largest write.
+    /// Size in bytes of the largest write for which WAL space must be reserved.
     largest: u64,
 }
 
@@ -124,7 +124,7 @@ impl<D: Disk> Log<D> {
         Ok(output)
     }
 
-    /// Reserves space for the log's next file, for a single member.
+    /// Preallocates the next WAL file if necessary. Used only by a single member.
     pub(super) fn reserve(&self, now: Instant) {
         self.shared_log.reserve(now);
     }
@@ -200,7 +200,7 @@ impl<D: Disk> Log<D> {
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the thread catches its panics");
         }
-        // There are appends left if the thread has never run.
+        // If the log thread was never started, appends may still be queued.
         self.shared_log.write_waiting(&mut Vec::new())?;
         let writer = self.shared_log.writer.lock().writer.take();
         writer.map_or(Ok(()), Writer::close)
@@ -229,7 +229,8 @@ impl<D: Disk> SharedLog<D> {
         }
     }
 
-    /// Preallocates the next WAL file once the current one has room for only the largest write. Returns when to retry.
+    /// Preallocates the next WAL file once the current file has only enough room left for the largest write. Returns
+    /// the time of the next attempt.
     fn reserve(&self, now: Instant) -> Instant {
         let mut locked = self.writer.lock();
         locked.reserve(&self.member, now);
@@ -238,7 +239,8 @@ impl<D: Disk> SharedLog<D> {
     }
 
     fn limit_batches(&self, locked: &mut LockedWriter<D>) {
-        // The other half is for deletions and compactions, which do not wait for space.
+        // Proposals that add data may use half of the remaining space. The other half is for deletions and compactions,
+        // which do not wait for space.
         let half = |left| usize::try_from(left / 2).unwrap_or(usize::MAX);
         let most = locked.writer().remaining_bytes_if_full().map_or(usize::MAX, half);
         self.batch_bytes_max.store(most, Ordering::Relaxed);
@@ -258,7 +260,8 @@ impl<D: Disk> SharedLog<D> {
             Job::Append(append) => Some(append),
             Job::End => None,
         });
-        // The flusher may hold the lock while its own sync hangs.
+        // Start timing the write before taking the lock, because the flusher may hold the lock while its own fsync
+        // hangs.
         self.member.metrics.log_times.begin_write(clock::now());
         let mut locked = self.writer.lock();
         locked.largest = BATCH_BYTES_MAX;
@@ -267,7 +270,8 @@ impl<D: Disk> SharedLog<D> {
             .write_all(appends.inspect(|append| written += bytes(append)))
             .map_err(|error| self.record_error(error))?;
         locked.observe(&self.member);
-        // This comes before `waiting_bytes` is lowered. Otherwise there would seem to be more space for a moment.
+        // Update the limit before lowering `waiting_bytes`. Otherwise the WAL would briefly appear to have more space
+        // than it does.
         self.limit_batches(&mut locked);
         drop(locked);
         let waiting = self.waiting_bytes.fetch_sub(written, Ordering::Relaxed);
@@ -278,7 +282,8 @@ impl<D: Disk> SharedLog<D> {
         Ok(should_continue)
     }
 
-    /// Records that the WAL failed for lack of space. Other threads only see that an earlier operation failed.
+    /// Records whether the WAL failed for lack of space. Other threads could not tell otherwise, because their errors
+    /// only say that an earlier operation failed.
     fn record_error(&self, error: Error) -> Error {
         if matches!(&error, Error::Wal(error) if error.is_disk_full()) {
             self.member.store.disk.log_lacked_space.store(true, Ordering::Release);
@@ -365,7 +370,7 @@ fn bytes(append: &Append) -> usize {
     append.entries.iter().map(|entry| entry.data.len() + ENTRY_BYTES).sum()
 }
 
-/// Counts each write and each sync of the log, and warns of slow syncs.
+/// Records the duration of each WAL write and fsync in the metrics, and warns about slow fsyncs.
 fn observe(times: &IoTimes, metrics: &Metrics) {
     for took in &times.writes {
         metrics.wal_write.observe(took.as_secs_f64());

@@ -25,7 +25,8 @@ impl<D: Disk> RaftThread<D> {
         Ok(true)
     }
 
-    /// Called before a batch is made. Lost proposals go first, because they have waited longest.
+    /// Moves lost proposals to the front of the next batch, because they have waited the longest. Called before each
+    /// batch is proposed.
     pub(super) fn retry_lost_proposals(&mut self) {
         let Some(term) = self.node.term_of(self.applied).filter(|term| *term > self.applied_term)
         else {

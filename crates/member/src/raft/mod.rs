@@ -1,16 +1,17 @@
-//! The raft thread: takes all waiting events, replicates the proposals as one batch, and passes committed entries to
-//! apply.
+//! The raft thread, which drains its event queue, replicates the proposals as one batch, and passes committed entries
+//! to apply.
 //!
 //! ```text
-//! Inbox ──take all──> propose ──> Node (one write, one sync) ──> apply ──> answers by network thread
+//! Inbox ──take all──> propose ──> Node (one write, one sync) ──> apply ──> responses per network thread
 //!   ^                              └──> messages ──> Network
-//!   └── messages of other members, by Transport
+//!   └── peer messages, from the Transport
 //! ```
-//! A single member writes the log and applies entries on this thread. In a cluster both have a thread of their own, and
-//! the raft thread uses no disk. Its work then runs on the thread of the transport (`run.rs`).
+//! A single member writes the WAL and applies entries on this thread. In a cluster, the WAL and apply each have a
+//! dedicated thread, and the raft thread does no disk I/O. The raft loop then runs on the transport's thread
+//! (`run.rs`).
 //!
-//! [`RaftThread`] has the state of this thread. Its inputs are events and [`clock`]. So tests can run it without the
-//! thread (`stepped.rs`).
+//! [`RaftThread`] holds the state of this thread. Its only inputs are events and [`clock`], so tests can drive it
+//! without a thread (`stepped.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -70,8 +71,8 @@ use read_index::{PendingReads, Reader};
 use store_stall::StoreStall;
 use waiters::{ResponseBatch, Waiters};
 
-/// Maximum size of the `--snapshot-catchup-entries` entries that a leader retains for a lagging member, as etcd does.
-/// Beyond this size, the member gets a snapshot.
+/// Like etcd, a leader retains `--snapshot-catchup-entries` entries for a lagging member. This is the maximum total
+/// size of those entries. A member that lags further behind receives a snapshot.
 const CATCH_UP_BYTES_MAX: usize = 256 << 20;
 
 /// The state of the raft thread: the raft node and its pending requests.
@@ -85,7 +86,7 @@ pub struct RaftThread<D: Disk> {
     responses: ResponseBatch,
     /// Proposals for the next batch, with their ids. Empty between batches; kept to reuse the allocation.
     next_batch: Vec<(u64, Bytes)>,
-    /// Changes of the members for the next batch.
+    /// Membership changes for the next batch.
     changes: Vec<ConfChange>,
     /// Proposals that add data, with their ids. They are queued until a batch has enough memory for them.
     waiting: Vec<(u64, Bytes)>,
@@ -94,7 +95,7 @@ pub struct RaftThread<D: Disk> {
     committed: Vec<Entry>,
     /// Index of the last committed entry that raft has returned.
     ///
-    /// Invariant: `stored <= applied <= last_committed <= node.commit()`, and none of them goes back.
+    /// Invariant: `stored <= applied <= last_committed <= node.commit()`, and none of these indexes ever decreases.
     last_committed: u64,
     /// The applied index last reported to raft. Apply may be ahead of it.
     applied: u64,
@@ -102,19 +103,19 @@ pub struct RaftThread<D: Disk> {
     applied_term: u64,
     /// The index of the database file last reported to raft.
     stored: u64,
-    /// Whether the flusher was asked for a commit since `stored` has changed.
+    /// Whether a commit has been requested from the flusher since `stored` last changed.
     wants_commit: bool,
     next_tick: Instant,
     next_purge: Instant,
     expiry: LeaseExpiry,
     reads: PendingReads,
 
-    /// Proposals that other members forwarded while this member could not take them.
+    /// Proposals that peers forwarded while this member could not accept them.
     forwarded: HeldProposals,
-    /// Membership changes that other members proposed while one was in flight.
+    /// Membership changes that peers proposed while another change was in flight.
     forwarded_changes: HeldProposals,
     dropped: DropLogger,
-    /// Set while a leader that was paused does not know whether it still leads.
+    /// Set after a process pause, until the leader has confirmed that it is still the leader.
     leadership_check: Option<LeadershipCheck>,
     store_stall: StoreStall,
     waits: Waits,
@@ -122,13 +123,13 @@ pub struct RaftThread<D: Disk> {
     own_removal: OwnRemoval,
     /// Whether the first election timeout may still be shortened.
     shortens_election: bool,
-    /// Set during the start. Entries are then applied on this thread, also in a cluster.
+    /// Set during startup, when entries are applied on this thread even in a cluster.
     starting: bool,
     stopping: bool,
 }
 
 impl<D: Disk> RaftThread<D> {
-    /// Makes the state of a raft thread whose store is at `applied`.
+    /// Creates the state of the raft thread. `applied` is the last entry that the store contains.
     pub(crate) fn new(
         mut node: Node,
         disk: D,
@@ -183,8 +184,8 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// Applies the entries that the store does not have yet. A single member becomes the leader and publishes itself. A
-    /// member of a larger cluster is published when there is a leader.
+    /// Replays the entries that are not in the store yet. A single member then becomes the leader and publishes its
+    /// attributes. A member of a larger cluster is published later, once there is a leader.
     ///
     /// # Errors
     /// [`Fatal`]: the member cannot start.
@@ -194,15 +195,17 @@ impl<D: Disk> RaftThread<D> {
         if self.member.raft.replayed > 0 {
             report::state(&self.member);
         }
-        // The replay may have taken long, so the ticks begin now.
+        // The replay may have taken a long time, so start the ticks only now.
         self.next_tick = clock::now();
         if self.node.syncs_inline() {
             self.become_sole_leader()?;
         }
-        // A single member's log is fully applied only at this point, because its election commits the last entries.
+        // Clear the tokens after the election. The election commits the last entries, so a single member's log is fully
+        // applied only now.
         self.member.auth.clear_tokens();
-        // The last WAL entries may have added other members. An election then needs their votes, so `publish` waits for
-        // it. `publish` also creates the root user.
+        // The last WAL entries may have added other members, whose votes an election then needs. In that case the
+        // `publish` task publishes this member after the election. The task also does so if it has to create the root
+        // user.
         if self.node.syncs_inline() && !root_user::is_missing(&self.member) {
             self.member.lifecycle.advance(Transition::Published);
         }
@@ -323,8 +326,8 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    /// Handles the parts of an output that have to wait until its append is on disk. Returns whether raft may have more
-    /// output.
+    /// Handles the parts of raft's output that must wait until the corresponding append is on disk. Returns whether
+    /// raft may have more output.
     fn handle_output(&mut self, output: Output) -> Result<bool, Fatal> {
         self.send(output.messages);
         if let Some(soft_state) = output.soft_state {
@@ -332,7 +335,7 @@ impl<D: Disk> RaftThread<D> {
         }
         let has_more = self.submit_to_apply(output.committed)?;
         for state in output.read_states {
-            // Later rounds have higher ids.
+            // Round ids increase, so any round from `check.round` onward confirms the leadership.
             self.leadership_check.take_if(|check| state.id >= check.round);
             self.waits.on_read_index(state.index);
             let readers = self.reads.confirm(state.id);
@@ -358,7 +361,7 @@ impl<D: Disk> RaftThread<D> {
 
     fn begin_reads(&mut self, now: Instant) {
         if self.member.raft.status.is_sole_leader.load(Ordering::Relaxed) {
-            // This member has applied all acknowledged writes.
+            // The sole leader has applied all acknowledged writes, so no read index round is needed.
             let readers = self.reads.take_all();
             self.complete_reads(0, readers);
         } else {
@@ -437,7 +440,8 @@ impl<D: Disk> RaftThread<D> {
         );
         status.term.store(self.node.term(), Ordering::Release);
         status.commit.store(self.node.commit(), Ordering::Release);
-        // A member that has just become the only one must first apply what its peers may have acknowledged.
+        // A member that has just become the only member must first apply all entries that its former peers may have
+        // acknowledged.
         let is_complete =
             status.is_sole_leader.load(Ordering::Relaxed) || self.applied == self.node.commit();
         status.is_sole_leader.store(self.node.is_sole_leader() && is_complete, Ordering::Release);
@@ -460,7 +464,8 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// The time at which something is due even without an event. None if nothing is.
+    /// Returns the time at which the raft thread must run again even if no event arrives, or `None` if no work is
+    /// scheduled.
     fn next_deadline(&self) -> Option<Instant> {
         let is_alone = self.node.syncs_inline();
         let waits_for_apply =
@@ -485,7 +490,7 @@ impl<D: Disk> RaftThread<D> {
                 .map(|at| self.member.lifecycle.started + at);
             (due.map(|due| due.max(self.expiry.next_pass)), self.apply.lock().apply.next_sweep())
         } else {
-            // The apply thread may grant a lease at any time.
+            // The apply thread may grant a lease at any time, so the leader checks for expired leases periodically.
             (self.node.is_leader().then_some(self.expiry.next_pass), None)
         };
         [tick, expiry, sweep, self.reads.next_attempt()].into_iter().flatten().min()

@@ -20,11 +20,11 @@ use super::RaftThread;
 use crate::lifecycle::StopReason;
 use crate::state::clock;
 
-/// Maximum time that a removed member waits for a peer to confirm the removal. If three election timeouts are longer,
-/// they apply instead.
+/// Maximum time that a removed member waits for a peer to confirm the removal. The limit is raised to three election
+/// timeouts if that is longer.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What this member knows of its own removal.
+/// The progress of the local member's removal from the cluster.
 #[derive(Debug, Default)]
 pub(super) struct OwnRemoval {
     /// When this member applied its removal, if it has.

@@ -17,16 +17,16 @@ use crate::repair::evidence::damage::DataFault;
 use crate::repair::evidence::survey::Survey;
 use crate::state::clock;
 
-/// The first election timeout is shortened only within this much time after the start, as in etcd.
+/// As in etcd, the first election timeout can be shortened only within this time after startup.
 const SHORTEN_ELECTION_WITHIN: Duration = Duration::from_secs(5);
 
 /// How often waiters of lost proposals are removed.
 const PURGE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A check whether a leader still leads after a pause of its process.
+/// A pending check that the leader is still the leader after its process was paused.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LeadershipCheck {
-    /// The leader still leads if this round of ReadIndex or a later one is confirmed.
+    /// Leadership is confirmed once this ReadIndex round, or any later round, completes.
     pub(super) round: u64,
     /// When the pause began.
     pub(super) since: Instant,
@@ -101,7 +101,7 @@ impl<D: Disk> RaftThread<D> {
             Err(InvalidMessage::CommitBeyondLog { commit, last }) => {
                 return Err(self.lost_entries_error(commit, last));
             }
-            // These are usual after a change of the leader or of the members, and the sender tries again.
+            // These errors are normal after a leader change or a membership change, and the sender retries.
             Err(
                 refused @ (InvalidMessage::UnknownPeer(_)
                 | InvalidMessage::NotLeader
@@ -150,7 +150,8 @@ impl<D: Disk> RaftThread<D> {
                 self.log.append(append);
             }
             if output.snapshot.is_some() {
-                // The log has the snapshot's mark, and its store is complete. So the state in memory is out of date.
+                // The WAL contains the snapshot's mark, and the snapshot's store is complete. The in-memory state is
+                // now out of date, so restart.
                 hit(Failpoint::RaftBeforeApplySnap);
                 self.stopping = true;
                 self.member.lifecycle.advance(Transition::Stop(StopReason::Snapshot));
@@ -222,8 +223,8 @@ impl<D: Disk> RaftThread<D> {
         if now >= self.next_purge {
             self.drop_abandoned();
             self.drop_abandoned_changes();
-            // A client may have just canceled. If its waiter were purged while the proposal is still queued, the
-            // proposal would be sent to the next leader.
+            // Do not purge waiters while proposals are waiting for a leader. A client may have just canceled, and if
+            // its waiter were purged while the proposal is still queued, the proposal would be sent to the next leader.
             if self.has_leader() || self.waiting.is_empty() {
                 self.waiters.purge();
             }
@@ -248,7 +249,7 @@ impl<D: Disk> RaftThread<D> {
         }
     }
 
-    /// Updates the connections to other members after a change.
+    /// Updates the peer connections after a membership change.
     pub(super) fn update_connections(&mut self, change: &Change) {
         let own = self.member.member_id;
         self.member.update_is_learner();

@@ -1,9 +1,9 @@
 //! Decides which proposals enter the next batch.
 //!
 //! ```text
-//! own clients ──> waiting (new data) ──memory and log have space──> next batch ──> raft
-//!             └──> deletions, alarms ... ───────────────────────────^
-//! other members ──> raft, or held until this member can take them
+//! local clients ──> waiting (new data) ──memory and WAL have space──> next batch ──> raft
+//!               └─> deletions, alarms ... ────────────────────────────^
+//! other members ──> raft, or held until this member can accept them
 //! ```
 //! A proposal may have to wait for a leader, or for the log, apply or the flusher to catch up. It is dropped if its
 //! client stops waiting.
@@ -22,16 +22,16 @@ use super::{Fatal, RaftThread};
 use crate::state::clock;
 use crate::state::member::MemberState;
 
-/// Maximum size of the proposals in one batch. Without this limit, a few hundred large values would be in memory twice,
-/// and the first would have to wait for the last.
+/// Maximum total size of the proposals in one batch. Without this limit, a few hundred large values would be held in
+/// memory twice, and the first proposal would have to wait for the last.
 const BATCH_BYTES_MAX: usize = 16 << 20;
 
-/// While this many committed entries wait for apply, no further ones are proposed. etcd refuses requests at this
-/// number.
+/// No entries are proposed while this many committed entries are waiting for apply. etcd rejects requests at the same
+/// threshold.
 const UNAPPLIED_MAX: u64 = 5_000;
 
-/// Entries from peers are not accepted while the bytes that wait for apply and the flusher reach this multiple of
-/// [`MemberState::unstored_bytes_max`].
+/// Entries from peers are dropped while the size of the changes queued for apply and the flusher is at least this
+/// multiple of [`MemberState::unstored_bytes_max`].
 const PEER_ENTRIES_MEMORY_FACTOR: usize = 4;
 
 impl MemberState {
@@ -58,7 +58,8 @@ impl<D: Disk> RaftThread<D> {
         self.next_batch.push((id, raft_request::encode_message(id, kind, message)));
     }
 
-    /// Whether this member knows the leader.
+    /// Returns whether a leader is known. Returns false while the local leader is confirming its leadership after a
+    /// pause.
     pub(super) fn has_leader(&self) -> bool {
         self.node.leader() != 0 && self.leadership_check.is_none()
     }
@@ -84,7 +85,7 @@ impl<D: Disk> RaftThread<D> {
         !self.changes.is_empty() || !self.forwarded_changes.is_empty()
     }
 
-    /// Whether [`Self::propose`] would take a waiting proposal.
+    /// Returns whether [`Self::propose`] could submit any queued proposal now.
     pub(super) fn can_propose(&self) -> bool {
         let has_own = !self.waiting.is_empty() && self.has_space_for_data()
             || self.has_changes() && self.node.accepts_conf_changes();
@@ -129,8 +130,9 @@ impl<D: Disk> RaftThread<D> {
         Ok(())
     }
 
-    /// A write that never saw a leader times out with [`Error::DeadlineExceeded`], which the Go client retries. Such a
-    /// write must therefore never be proposed. After this call, timeouts return a different error.
+    /// Records that a leader is now known, and drops the proposals whose clients have timed out. A write that times out
+    /// without ever seeing a leader fails with [`Error::DeadlineExceeded`], which the Go client retries, so such a
+    /// write must never be proposed. After this call, timeouts return a different error.
     fn end_wait_for_leader(&mut self) {
         let now = self.member.now().as_nanos() as u64;
         self.member.raft.status.leader_elected_at.store(now, Ordering::Release);
@@ -153,8 +155,8 @@ impl<D: Disk> RaftThread<D> {
         self.next_batch.extend(self.waiting.drain(..count));
     }
 
-    /// Whether there is space for another proposal with new data. If not, apply or the log thread sends an event when
-    /// there is.
+    /// Returns whether there is space for another proposal that adds data. If not, apply or the log thread sends an
+    /// event once space is available.
     fn has_space_for_data(&self) -> bool {
         self.memory_left() > 0 && self.log.has_space()
     }
@@ -176,16 +178,16 @@ impl<D: Disk> RaftThread<D> {
 
     /// Returns whether the entries in a leader's message can be accepted now.
     ///
-    /// A leader sends up to 64 MiB at once. These entries would form one WAL file, which stays until all of them are in
-    /// the database file. When disk space is low, committed entries therefore count against the limit as soon as they
-    /// arrive. Uncommitted entries never count, because committing them may require another entry.
+    /// A leader sends up to 64 MiB at once. These entries would form one WAL file, which cannot be removed until all of
+    /// them are in the database file. When disk space is low, committed entries therefore count against the limit as
+    /// soon as they arrive. Uncommitted entries never count, because committing them may require another entry.
     pub(super) fn accepts_entries(&self, message: &raftpb::Message) -> bool {
         let Some(last) = message.entries.last() else { return true };
         let flush = &self.member.store.flush;
         let fits = || {
             let committed = self.node.commit().saturating_sub(self.applied) as usize;
             let bytes: usize = self.node.unapplied().take(committed).map(|data| data.len()).sum();
-            // No quorum waits for entries that are committed already.
+            // Use the lower limit for entries that are already committed, because dropping them delays no quorum.
             let times =
                 if last.index() <= message.commit() { 1 } else { PEER_ENTRIES_MEMORY_FACTOR };
             bytes + self.member.reader.memory_bytes()
@@ -194,9 +196,9 @@ impl<D: Disk> RaftThread<D> {
         !self.store_is_behind() && (!flush.has_little_space() || fits())
     }
 
-    /// Rejects proposals that add data while the disk is full, with the error of [`MemberState::check_quota`]. Other
-    /// proposals continue. The NOSPACE alarm is about to be raised, so apply would reject them anyway. In the WAL they
-    /// would use space that deletions need.
+    /// Rejects proposals that add data while the disk is full, with the error of [`MemberState::check_quota`]. The
+    /// NOSPACE alarm is about to be raised, so apply would reject these proposals anyway, and in the WAL they would use
+    /// space that deletions need. Other proposals are not affected.
     fn refuse_new_data(&mut self) {
         let grows = |data: &Bytes| {
             let decoded = raft_request::decode(data.clone());
@@ -262,7 +264,7 @@ impl<D: Disk> RaftThread<D> {
     }
 
     fn propose_changes(&mut self) -> Result<(), Fatal> {
-        // A change must not be made long after its client has seen a timeout.
+        // A membership change must not take effect long after its client has timed out.
         self.drop_abandoned_changes();
         let timeout = self.member.config.request_timeout();
         while self.node.accepts_conf_changes()

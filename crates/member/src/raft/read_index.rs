@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! add ──> new ──begin──> round (id) ──confirm(this id or a later one)──> answered
-//!                          └── no response, or another leader: one more round begins
+//!                          └── no response, or a new leader: another round begins
 //! ```
 //! A read that arrives during a round waits for the next one, because the current round may predate a write that the
 //! read must see. Any round that starts after a read is valid for it. A round is therefore never abandoned, and its
@@ -32,16 +32,16 @@ impl Reader {
 /// Readers that wait for a round.
 #[derive(Debug)]
 pub(super) struct PendingReads {
-    /// Readers that no round covers yet.
+    /// Readers for which no round has started yet.
     new: Vec<Reader>,
     /// Readers covered by a round, oldest first. Each is paired with the id of the first round that started after it
     /// arrived.
     covered: Vec<(u64, Reader)>,
-    /// After this time without a response, a round may be lost.
+    /// A round without a response after this time may be lost, and another round is started.
     retry_after: Duration,
     /// When to start another round for `covered`.
     retry_at: Option<Instant>,
-    /// Set if there was no leader at the last attempt. Then `new` waits for `retry_at` too.
+    /// Whether there was no leader at the last attempt. If set, the readers in `new` also wait for `retry_at`.
     is_leaderless: bool,
 }
 
@@ -73,7 +73,8 @@ impl PendingReads {
         }
     }
 
-    /// Called when there is a new leader. The rounds of the last leader may be lost, so the next one begins at once.
+    /// Called when there is a new leader. Rounds sent to the previous leader may be lost, so the next round starts
+    /// immediately.
     pub(super) const fn leader_changed(&mut self, now: Instant) {
         self.retry_at = Some(now);
     }
@@ -96,7 +97,7 @@ impl PendingReads {
         self.covered.retain(|(_, reader)| !reader.is_cancelled());
     }
 
-    /// For how long the oldest renewal has waited.
+    /// Returns how long the oldest lease renewal has been waiting.
     pub(super) fn oldest_renewal_age(&self, now: Instant) -> Duration {
         let mut readers = self.covered.iter().map(|(_, reader)| reader).chain(&self.new);
         let wait = readers.find_map(|reader| match reader {

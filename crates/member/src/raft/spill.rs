@@ -28,7 +28,8 @@ const READ_AHEAD_CHUNKS: usize = 4;
 const CACHED_CHUNKS_MAX: usize = 3 * READ_AHEAD_CHUNKS;
 /// The file is dropped if the volume has less free space than this, or than the file's size.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-/// The file is truncated in steps, because each truncation can delay an fsync of the WAL.
+/// The step size in bytes and the pause between steps when the file is truncated. Truncation is gradual, because each
+/// truncation can delay an fsync of the WAL.
 const FREE_STEP: (u64, Duration) = (4 << 20, Duration::from_millis(10));
 
 /// Spills raft log entries to a file. The file and its thread exist from the first entry until the spill is cleared.
@@ -53,7 +54,7 @@ struct State {
     queue: VecDeque<Entry>,
     /// The total memory size of `queue`.
     queued_bytes: usize,
-    /// Positions in `chunks`, to be read in this order.
+    /// Indexes into `chunks` of the chunks to load into the cache, in order.
     wanted: VecDeque<usize>,
     cache: VecDeque<(usize, Vec<Entry>)>,
     is_closed: bool,
@@ -175,7 +176,7 @@ fn start(directory: PathBuf, index: u64) -> Arc<Shared> {
 }
 
 impl Shared {
-    /// Writes and reads in turn, until the spill is closed.
+    /// Alternates between writing and reading chunks until the spill is closed.
     fn serve(&self, file: &File, free_bytes: &dyn Fn() -> u64) -> io::Result<()> {
         let mut state = self.state.lock();
         while !state.is_closed {
@@ -184,7 +185,7 @@ impl Shared {
             } else if state.wanted.is_empty() {
                 self.has_work.wait(&mut state);
             }
-            // Reads get the larger share, because the follower has to be faster than the writes.
+            // Read several chunks per written chunk, because the follower must catch up faster than new entries arrive.
             for _ in 0..READ_AHEAD_CHUNKS {
                 let Some(&position) = state.wanted.front() else { break };
                 let chunk = state.chunks[position];
@@ -214,7 +215,7 @@ fn write_next(
         }
         let chunk = Chunk::write(file, offset, &entries)?;
         if is_last {
-            // Otherwise the kernel would write back many chunks at once and delay the WAL.
+            // Sync now. Otherwise the kernel would later write back many chunks at once, which would delay the WAL.
             file.sync_data()?;
         }
         Ok(chunk)

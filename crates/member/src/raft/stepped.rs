@@ -1,11 +1,11 @@
-//! A member whose threads a test runs, one turn at a time. The same turns always change its disk in the same order, so
-//! a test can repeat a crash at the same place.
+//! A member whose threads are driven by a test, one loop iteration at a time. The same sequence of iterations always
+//! produces the same sequence of disk operations, so a test can reproduce a crash at the same point.
 //!
 //! ```text
-//! test ── run_once(Thread) ──> RaftThread, log, Apply, Flusher, single jobs ──> disk of the test
+//! test ── run_once(Thread) ──> RaftThread, log, Apply, Flusher, one-off jobs ──> the test's disk
 //! ```
-//! The code is that of the server. Only the loops that wait for work are missing. The log's files must not be created
-//! on other threads, see [`Config::log_beside`](crate::state::config::Config::log_beside).
+//! The member runs the same code as the server, except for the loops that wait for work. WAL files must not be created
+//! on background threads; see [`Config::log_beside`](crate::state::config::Config::log_beside).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,7 +26,7 @@ use crate::state::member::MemberState;
 use crate::store::flush::Flusher;
 use crate::store::upkeep::index;
 
-/// Why a step failed: the disk crashed, or something is wrong.
+/// The error from a step, caused by a simulated disk crash or by any other failure.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// A thread of a member.
@@ -36,7 +36,7 @@ pub enum Thread {
     Log,
     Apply,
     Flusher,
-    /// The threads for single jobs, such as the hash of a compaction.
+    /// The threads for one-off jobs, such as hashing a compaction.
     Jobs,
 }
 
@@ -71,7 +71,7 @@ impl<D: Disk> SteppedMember<D> {
         Ok(member)
     }
 
-    /// Takes a member that has just started, and [settles](Self::settle) it.
+    /// Wraps a member that has just started, and [settles](Self::settle) it.
     pub fn new(booted: MemberParts<D>) -> Result<Self, Error> {
         let mut member = Self::from_parts(booted);
         member.flusher.measure_deletion_space()?;
@@ -128,7 +128,7 @@ impl<D: Disk> SteppedMember<D> {
             Thread::Jobs => {
                 let jobs = self.state.lifecycle.threads.deferred.lock().replace(Vec::new());
                 for job in jobs.into_iter().flatten() {
-                    // On a thread of its own, because a job may lower the priority of its thread.
+                    // Run each job on its own thread, because a job may lower the priority of its thread.
                     let ended = std::thread::spawn(job).join();
                     ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
                 }
@@ -137,14 +137,14 @@ impl<D: Disk> SteppedMember<D> {
         Ok(())
     }
 
-    /// Runs one round of the catch-up thread. Returns whether another one should follow at once.
+    /// Runs one round of the catch-up thread. Returns whether another round should follow immediately.
     pub fn catch_up_once(&mut self, budget: &Budget) -> Result<bool, Error> {
         let round = self.catch_up.run(&self.state.reader, budget)?;
         self.state.wakes.wake(round.wakes);
         Ok(round.more)
     }
 
-    /// What was applied since the last call. Only after [`Self::start`].
+    /// Returns what was applied since the last call. The member must have been created with [`Self::start`].
     pub fn take_journal(&mut self) -> Journal {
         let journal = self.raft_thread.apply.lock().apply.journal.replace(Journal::default());
         journal.expect("the member records what it applies")
@@ -154,7 +154,7 @@ impl<D: Disk> SteppedMember<D> {
         &self.raft_thread.node
     }
 
-    /// Receives a message of another member, and settles.
+    /// Delivers a message from a peer, then settles the member.
     pub fn receive(&mut self, message: raftpb::Message) -> Result<(), Error> {
         crate::peers::receive(&self.state, message)?;
         self.settle()
@@ -195,13 +195,13 @@ impl<D: Disk> SteppedMember<D> {
         &mut self.flusher
     }
 
-    /// Lets the flusher write the oldest waiting step, and settles.
+    /// Makes the flusher write the oldest queued step, then settles the member.
     pub fn flush(&mut self) -> Result<(), Error> {
         self.run_once(Thread::Flusher)?;
         self.settle()
     }
 
-    /// Copies the database file, with a commit of the flusher in between.
+    /// Defragments the database file, running one commit of the flusher during the copy.
     pub fn copy_store(&mut self) -> Result<(), Error> {
         /// Small enough that a step copies only some of the records.
         const STEP_BYTES: usize = 1000;
@@ -254,7 +254,7 @@ impl<D: Disk> SteppedMember<D> {
         self.settle_at(self.settles_at)
     }
 
-    /// As [`Self::settle`], with this time for raft.
+    /// Like [`Self::settle`], but passes `now` to raft as the current time.
     pub(super) fn settle_at(&mut self, now: Instant) -> Result<(), Error> {
         loop {
             self.run_raft_once_at(now)?;
@@ -272,7 +272,7 @@ impl<D: Disk> SteppedMember<D> {
         }
     }
 
-    /// One turn of the raft thread at this time.
+    /// Runs one iteration of the raft loop at time `now`.
     pub(super) fn run_raft_once_at(&mut self, now: Instant) -> Result<(), Fatal> {
         let mut events = Vec::new();
         self.state.raft.inbox.take(&mut events);

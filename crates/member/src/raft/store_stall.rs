@@ -1,8 +1,8 @@
 //! Transfers leadership when the leader's store stalls.
 //!
 //! The WAL of such a leader still works, so no follower starts an election. However, the leader delays writes once its
-//! memory is nearly full, and completes none while apply is blocked. It remains leader until another member takes over,
-//! because the stores of all members may be stalled.
+//! memory is nearly full, and completes no writes while apply is blocked. The member remains the leader until another
+//! member takes over, because the stores of all members may be stalled.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use crate::lifecycle::Lifecycle;
 pub(super) struct StoreStall {
     apply: Progress,
     flusher: Progress,
-    /// Number of transfers that were not accepted. Each attempt targets the next member.
+    /// Number of leadership transfers that were attempted without success. Each attempt targets the next member.
     attempts: usize,
 }
 
@@ -31,7 +31,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// Returns for how long `index` has stayed below `goal` without a change.
+    /// Returns how long `index` has remained unchanged while below `goal`.
     fn stalled_for(&mut self, index: u64, goal: u64, now: Instant) -> Duration {
         if index != self.index || index == goal {
             *self = Self { index, since: now };

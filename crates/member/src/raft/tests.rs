@@ -1,4 +1,5 @@
-//! Tests of [`RaftThread`] without any thread. Each test chooses the time, and when the disk answers.
+//! Tests of [`RaftThread`] that run without threads. Each test controls the clock, and decides when disk writes
+//! complete.
 
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ fn change(raft_thread: &mut RaftThread<SimDisk>, kind: ConfChangeKind, node_id: 
     std::mem::forget(call(raft_thread, kind, node_id));
 }
 
-/// A client asks for a change of the members.
+/// Submits a membership change as a client would, and returns the receiver for its outcome.
 fn call(
     raft_thread: &mut RaftThread<SimDisk>,
     kind: ConfChangeKind,
@@ -87,7 +88,7 @@ fn write_until(
         raft_thread.advance(now).expect("a working disk");
         raft_thread.on_event(written).expect("a working disk");
         raft_thread.advance(now).expect("a working disk");
-        // A membership change follows when the entries before it are applied.
+        // A membership change is applied only after all earlier entries, so this takes two iterations.
         for _ in 0..2 {
             drop(raft_thread.apply.drain().expect("a working disk"));
             raft_thread.advance(now).expect("a working disk");
@@ -259,7 +260,7 @@ async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
     assert_eq!(raft_thread.next_batch.len(), 1, "it had run out");
 }
 
-/// These clients may be connected to a member with a higher quota.
+/// The quota can be used up by clients of another member that has a higher quota.
 #[test]
 fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
     let config = Config { quota_bytes: Some(2 << 20), ..testing::config() };
@@ -285,7 +286,7 @@ fn a_member_whose_own_quota_is_used_up_by_clients_of_others_raises_nospace() {
     assert!(raises_with(RequestKind::Put, &|| put().encode_to_vec()));
 }
 
-/// This makes the stores of members with the same log identical.
+/// A fixed order makes the stores of members with the same log identical.
 #[test]
 fn members_stand_in_the_order_of_their_ids_as_in_etcds_store() {
     let member = |number| InitialMember {
@@ -417,7 +418,7 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries
     }
 }
 
-/// The Go client retries such a write, so it would be applied twice.
+/// The Go client retries a write that timed out without a leader, so proposing it would apply it twice.
 #[test]
 fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
     let mut raft_thread = member();

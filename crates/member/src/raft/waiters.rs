@@ -1,4 +1,4 @@
-//! The clients that wait for apply. The raft thread adds them, and apply answers them.
+//! The clients that are waiting for apply. The raft thread registers them, and apply sends their responses.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,7 +17,7 @@ use crate::raft::interface::status::RaftStatus;
 /// Clients that wait for an entry to be applied.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
-    /// By the id of the request.
+    /// Pending proposals, keyed by request id.
     pub(crate) proposals: Mutex<FxHashMap<u64, Proposal>>,
     /// Linearizable reads, each with the index that must be applied before it.
     reads: Mutex<Vec<(u64, ReadWaiter)>>,
@@ -46,7 +46,7 @@ impl Waiters {
         }
     }
 
-    /// The bound requests whose clients still wait, with their ids, in the order of their batches.
+    /// Returns the bound requests whose clients are still waiting, with their ids, in batch order.
     pub(crate) fn bound(&self) -> Vec<(Binding, u64, Bytes)> {
         let proposals = self.proposals.lock();
         let waiting = proposals.iter().filter(|(_, of)| !of.waiter.sender.is_closed());
@@ -84,7 +84,7 @@ impl Waiters {
         self.proposals.lock().contains_key(&id)
     }
 
-    /// Removes the waiters of all canceled requests. A lost proposal might otherwise stay forever.
+    /// Removes the waiters of all canceled requests. The waiter of a lost proposal might otherwise never be removed.
     pub(crate) fn purge(&self) {
         self.proposals.lock().retain(|_, of| !of.waiter.sender.is_closed());
         self.reads.lock().retain(|(_, reader)| !reader.is_closed());
@@ -98,7 +98,7 @@ impl Waiters {
 
     /// Releases a read as soon as `index` is applied.
     pub(crate) fn add_read(&self, index: u64, reader: ReadWaiter, status: &RaftStatus) {
-        // Apply raises its index before it takes this lock, so no read is left behind.
+        // Apply advances the applied index before it takes this lock, so it cannot miss a read that is added here.
         let mut reads = self.reads.lock();
         if index > status.applied.load(Ordering::Acquire) {
             return reads.push((index, reader));

@@ -1,14 +1,16 @@
 //! Decides whether the set of leases is included when members compare their rolling hashes.
 //!
 //! etcd never compares leases, so members migrated from etcd can have different ones. Such a difference is only logged.
-//! If a request that depends on such a lease changes keys differently, the hashes without leases detect that. Leases
-//! are included between processes whose leases once matched, because a difference then means that apply went wrong.
+//! If such a lease causes a request to change keys differently on two members, the hashes without leases detect the
+//! divergence. Once the leases of two processes have matched, leases are included in their comparisons, because any
+//! later difference means that apply went wrong.
 
 use std::collections::BTreeMap;
 
 use crate::repair::evidence::protocol::{Hashed, RollingHash};
 
-/// What is known about the peers' leases. Both maps go from a member id to the nonce of its process.
+/// The peers whose leases have matched the local ones, and the peers for which a difference was logged. Both maps are
+/// keyed by member id, and hold the nonce of the peer's process.
 #[derive(Debug, Default)]
 pub(super) struct StrayLeases {
     equal: BTreeMap<u64, Option<u64>>,
@@ -37,7 +39,7 @@ impl StrayLeases {
 
     fn record(&mut self, own: &RollingHash, id: u64, other: &Hashed<RollingHash>) {
         let rest = |hash: &RollingHash| hash.without_leases.map(|[state, _]| state);
-        // Equal states are not enough: the range of entries may have begun with a stray lease.
+        // Compare all hashes, not only the state: a stray lease may have existed at the start of the range of entries.
         if other.hash == *own {
             self.equal.insert(id, other.nonce);
         } else if own.state.is_some()

@@ -8,8 +8,9 @@
 //!                                └── range
 //!                                     └── read index, in a cluster                    (this file)
 //! ```
-//! etcd has the first two levels. While a network thread works on a traced call, the call is in a thread-local. So
-//! requests carry nothing for it, and an untraced request costs one look at the thread-local.
+//! The first two levels of spans match etcd's. While a network thread works on a traced call, the call is stored in a
+//! thread-local variable. Requests therefore carry no tracing state, and an untraced request costs only one
+//! thread-local lookup.
 //!
 //! This module does not send spans: the processor of the tracer provider does.
 
@@ -44,7 +45,7 @@ pub(crate) use timings::Timings;
 /// The instrumentation scope names. They match etcd's, because collector rules select spans by scope.
 const CALLS: &str = "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
 const OPERATIONS: &str = "go.etcd.io/etcd";
-/// Status of a call that ends without one, because its client is gone.
+/// The status recorded for a call that ends without a status, because its client has disconnected.
 const CANCELLED: &str = "CANCELLED";
 /// Maximum length of `tracestate`. A longer value is ignored, because every span holds a copy. The standard does not
 /// require support for more.
@@ -134,7 +135,7 @@ impl Extractor for Headers<'_> {
     }
 }
 
-/// A traced gRPC call. Its span ends with the last clone of this.
+/// A traced gRPC call. Its span ends when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Call(Arc<Mutex<Spans>>);
 
@@ -142,16 +143,16 @@ pub struct Call(Arc<Mutex<Spans>>);
 #[derive(Debug)]
 struct Spans {
     tracer: SdkTracer,
-    /// gRPC's name of the status that the client gets.
+    /// The gRPC name of the status code that is returned to the client.
     code: &'static str,
     /// The current operation. A call to Lock has several operations, one after the other.
     operation: Option<Span>,
     proposal: Option<Proposal>,
     /// The time at which the call started to wait for the read index.
     read_index_since: Option<Instant>,
-    /// Leases that are being renewed.
+    /// The spans of the lease renewals in progress.
     renewals: Vec<Span>,
-    /// Watchers by their ids.
+    /// The spans of the watchers, keyed by watch id.
     watches: HashMap<i64, Span>,
     /// Declared last, so that this span ends after its children.
     call: Span,
@@ -256,7 +257,7 @@ pub(crate) fn read_index() {
     with_current(|spans| spans.read_index_since = Some(Instant::now()));
 }
 
-/// The wait of [`read_index`] is over.
+/// Ends the wait that [`read_index`] started.
 pub(crate) fn read_index_done() {
     with_current(|spans| {
         if let Some(began) = spans.read_index_since.take() {
@@ -350,7 +351,7 @@ impl Spans {
         self.operation.as_mut().unwrap_or(&mut self.call)
     }
 
-    /// Makes a child of the current operation for each stage of the proposal.
+    /// Adds a child span to the current operation for each stage of the proposal.
     fn add_stages(&mut self) {
         let Some(proposal) = self.proposal.take() else { return };
         let Some(stages) = proposal.timings.untrack(proposal.id) else { return };

@@ -1,4 +1,4 @@
-//! Names and attributes of the spans below a call, which are etcd's.
+//! The names and attributes of the child spans of a call. They match etcd's.
 
 use bytes::Bytes;
 use etched_apply::raft_request::RequestKind;
@@ -123,7 +123,7 @@ pub(super) fn lease_renew(lease: i64) -> Operation {
 }
 
 pub(super) fn watch(request: &pb::WatchCreateRequest) -> Operation {
-    // etcd shows the smallest key instead of an empty one, and an empty end instead of none.
+    // Match etcd, which reports an empty key as the smallest key, and an open-ended range with an empty `range_end`.
     let first = if request.key.is_empty() { b"\0" } else { &request.key[..] };
     let end = if *request.range_end == *b"\0" { b"" } else { &request.range_end[..] };
     let attributes = vec![
@@ -137,7 +137,8 @@ pub(super) fn watch(request: &pb::WatchCreateRequest) -> Operation {
     Operation { name: "watch", attributes }
 }
 
-/// A key as text. Bytes that are not UTF-8 are replaced. etcd's exporter fails on them, and loses its whole batch.
+/// Converts a key to a text attribute, replacing invalid UTF-8. etcd's exporter fails on invalid UTF-8, and loses its
+/// whole batch of spans.
 fn key(name: &'static str, key: &[u8]) -> KeyValue {
     let shown = &key[..key.len().min(KEY_BYTES_MAX)];
     KeyValue::new(name, String::from_utf8_lossy(shown).into_owned())

@@ -26,7 +26,7 @@ pub(crate) struct Timings {
 #[derive(Debug, Default)]
 struct State {
     proposals: FxHashMap<u64, Stages>,
-    /// The last writes of the log, each with the index of its last entry.
+    /// The most recent WAL writes, each with the index of its last entry.
     writes: VecDeque<(u64, LogWrite)>,
     /// The commit time of the entries that are being applied. `None` for a single member.
     committed: Option<Instant>,

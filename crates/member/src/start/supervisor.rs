@@ -1,8 +1,8 @@
 //! The loop that restarts a member within the same process. The binary, the library and the simulation all use it.
 //!
 //! ```text
-//! standby ──> open ──> serve ─┬─ a snapshot has come ─────────────> open
-//!                             ├─ its data are damaged or unfit ───> standby
+//! standby ──> open ──> serve ─┬─ a snapshot was received ─────────> open
+//!                             ├─ the data is damaged or unusable ─> standby
 //!                             ├─ a write or a sync lacked space ──> standby
 //!                             └─ removed, stopped or failed ──────> Exit
 //! ```
@@ -28,15 +28,15 @@ use crate::state::member::MemberState;
 /// Initial backoff before a restart after running out of space. It doubles up to `SPACE_BACKOFF_MAX`.
 const SPACE_BACKOFF_MIN: Duration = Duration::from_millis(250);
 const SPACE_BACKOFF_MAX: Duration = Duration::from_secs(8);
-/// Maximum number of releases of reserved disk space (the margin); this many exhaust it. The limit is needed because a
-/// failing startup may reserve the margin again.
+/// Maximum number of times that startup releases part of the reserved disk space (the margin). This many releases use
+/// up the whole margin. The limit is needed because a failing startup may reserve the margin again.
 const MARGIN_RELEASES_MAX: u32 = 7;
 
 /// The process that hosts a member. The supervisor waits only in these futures, so a host with a dedicated thread may
 /// block.
 pub trait Host {
     type Disk: Disk;
-    /// The threads of one run.
+    /// The threads of one run of the member.
     type Member;
 
     /// Runs [`Start::prepare`].
@@ -54,10 +54,10 @@ pub trait Host {
         context: StartContext,
     ) -> impl Future<Output = Result<Self::Member, StartError>>;
 
-    /// Returns when the member is stopping.
+    /// Serves clients, and returns once the member is stopping.
     fn serve(&self, member: &mut Self::Member) -> impl Future<Output = Arc<MemberState>>;
 
-    /// Returns when no thread of the member touches its files any more.
+    /// Stops the member, and returns once none of its threads accesses its files any more.
     fn stop(&self, member: Self::Member, mode: StopMode);
 
     /// Runs a future that needs timers or sockets.
@@ -97,9 +97,10 @@ pub enum Exit<M> {
 enum Restart {
     First,
     OnSnapshot(Box<ReceivedSnapshots>),
-    /// If no fault is given, the start checks the files and queries the peers again.
+    /// A restart after the given fault. If no fault is given, startup checks the files and queries the peers again.
     After(Option<DataFault>),
-    /// The files are reopened, because retrying a failed sync does not prove that the data are durable.
+    /// A restart after running out of disk space. The files are reopened, because a successful retry of a failed fsync
+    /// does not prove that the data is durable.
     WithoutSpace,
 }
 
@@ -274,8 +275,8 @@ impl SpaceBackoff {
     }
 }
 
-/// The backoff after the `last` one. `ago` is the time since that one ended. The backoff doubles if failures follow
-/// each other closely.
+/// Returns the backoff that follows `last`, which ended `ago` before now. The backoff doubles if failures occur in
+/// quick succession.
 fn next_space_backoff(last: Duration, ago: Duration) -> Duration {
     let next = if ago < 2 * SPACE_BACKOFF_MAX { 2 * last } else { Duration::ZERO };
     next.clamp(SPACE_BACKOFF_MIN, SPACE_BACKOFF_MAX)

@@ -1,4 +1,4 @@
-//! The one list of a member's background tasks. The server and the simulation both run it.
+//! Starts all background tasks of a member. The server and the simulation share this list of tasks.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::store::auto_compaction;
 use crate::store::flush::defragment;
 use crate::store::upkeep;
 
-/// Starts the tasks on one network thread. They run until `stop` is true.
+/// Starts the background tasks on one network thread. They run until `stop` becomes true.
 pub fn spawn<D: Disk>(
     local: &LocalSet,
     state: &Arc<MemberState>,
@@ -54,7 +54,7 @@ async fn run_jobs(member: &Arc<MemberState>) {
     let rank = || member.cluster().members.range(..member.member_id).count();
     let defragment = async || defragment::run_automatic(Arc::clone(member)).await;
     let upkeep = async {
-        // The member has applied its log by then.
+        // Wait until the member is published, because it has applied its log by then.
         member.lifecycle.published().await;
         tokio::join!(
             upkeep::alarm::run(rounds, config, store, threads, proposer),
@@ -63,7 +63,7 @@ async fn run_jobs(member: &Arc<MemberState>) {
             upkeep::index::run(rounds, store, reader, raft, threads)
         );
     };
-    // These two would compete for the disk.
+    // Run the preload and the check in sequence, because they would compete for the disk.
     let read_file = async {
         upkeep::preload::run(store, threads).await;
         member.lifecycle.published().await;

@@ -106,7 +106,7 @@ impl MemberState {
         self.lifecycle.fail(Failure { cause, message: error.to_string() });
     }
 
-    /// The other members that have asked this one for help with their repair.
+    /// Returns the peers that have asked this member for help with their repair.
     pub fn peers_under_repair(&self) -> Vec<u64> {
         self.repair.peers_under_repair(|id| self.peers.active_since(id))
     }
@@ -118,8 +118,8 @@ impl MemberState {
         self.repair.peers_waiting(recent, |id| self.peers.active_since(id))
     }
 
-    /// Whether there is a leader. If the last one was lost a moment ago, this first waits for the election, up to an
-    /// election timeout after the loss.
+    /// Returns whether there is a leader. If the previous leader was lost recently, first waits for the election, for
+    /// up to one election timeout after the loss.
     pub async fn has_leader_soon(&self) -> bool {
         let lost = self.raft.status.leaderless_since.load(Acquire);
         if lost == 0 || !self.config.has(Gate::FastFailover) {

@@ -1,4 +1,5 @@
-//! Runs work on background threads. The work pauses between its steps while requests change the store.
+//! Runs work on background threads. While requests are changing the store, the work is throttled by pausing between its
+//! slices.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -15,12 +16,13 @@ use crate::state::clock;
 
 /// Stack size that is enough for the deepest nested transaction. Only the used part takes memory.
 pub const STACK_BYTES: usize = 8 << 20;
-/// While requests come in, the pause after a slice of work is this many times as long as the slice.
+/// While requests are being applied, the pause after a slice of work lasts this many times as long as the slice itself.
 const THROTTLE_FACTOR: u32 = 3;
-/// Longest pause. Without this limit, a slice that waited for the disk would delay all the work.
+/// Maximum pause between slices. Without this limit, one slice that blocked on the disk would delay all remaining work.
 const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Starts a thread that runs as long as the member. An error or a panic of `work` goes to `failed`.
+/// Starts a thread that runs for the lifetime of the member. If `work` fails or panics, `failed` is called with the
+/// error.
 pub(crate) fn spawn_permanent(
     name: &'static str,
     work: impl FnOnce() -> Result<(), Fatal> + Send + 'static,
@@ -35,8 +37,8 @@ pub(crate) fn spawn_permanent(
     builder.spawn(run).expect("the system starts the few threads a server needs")
 }
 
-/// Threads for single jobs. Each of them regularly checks whether the member is stopping, and the stop waits for all of
-/// them. So when `Handle::stop` returns, none of them uses the store any more.
+/// Threads for one-off jobs. Each thread regularly checks whether the member is stopping, and shutdown waits for all of
+/// them. Once `Handle::stop` returns, none of these threads uses the store any more.
 #[derive(Default)]
 pub struct Threads {
     running: Mutex<Vec<JoinHandle<()>>>,
@@ -77,7 +79,7 @@ impl Threads {
     }
 }
 
-/// The rate of some background work, slowed down while requests change the store.
+/// Throttles background work while requests are changing the store.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     applied: u64,
@@ -85,7 +87,7 @@ pub(crate) struct Throttle {
 }
 
 impl Throttle {
-    /// The first slice of work begins now.
+    /// Creates a throttle whose first slice of work begins now.
     pub(crate) fn new(status: &RaftStatus) -> Self {
         Self { applied: status.applied.load(Ordering::Relaxed), begun: clock::now() }
     }
@@ -98,7 +100,7 @@ impl Throttle {
         if busy { (took * THROTTLE_FACTOR).min(THROTTLE_DELAY_MAX) } else { Duration::ZERO }
     }
 
-    /// Called between two slices of work, by a thread that may sleep.
+    /// Sleeps between two slices of work. The calling thread must be allowed to block.
     pub(crate) fn pause(&mut self, status: &RaftStatus) {
         std::thread::sleep(self.next_delay(status));
         self.begin_slice();
@@ -110,7 +112,7 @@ impl Throttle {
     }
 }
 
-/// Waits for `interval`. Returns false if the server stops before.
+/// Waits for `interval`. Returns false if the server stops first.
 pub async fn wait_unless_stopped(interval: Duration, stop: &mut watch::Receiver<bool>) -> bool {
     tokio::select! {
         () = tokio::time::sleep(interval) => true,

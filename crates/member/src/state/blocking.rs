@@ -15,7 +15,7 @@ thread_local! {
     static SIMULATED_DELAY: std::cell::Cell<Option<std::time::Duration>> = const { std::cell::Cell::new(None) };
 }
 
-/// From now on, this thread does its blocking work itself, and waits for `delay` before and after it.
+/// Makes this thread run its blocking work inline from now on, with a simulated `delay` before and after each job.
 #[cfg(any(test, feature = "testing"))]
 pub fn simulate(delay: std::time::Duration) {
     SIMULATED_DELAY.set(Some(delay));
@@ -43,9 +43,11 @@ pub fn run<T: Send + 'static>(
     run_on(ENTERED.with_borrow(Clone::clone), if_refused, work)
 }
 
-/// Returns None if the work was skipped or has panicked. If the future is dropped, work that has not begun never runs.
+/// Runs `work` on `pool`. Returns `None` if the work was skipped or panicked. If the future is dropped before the work
+/// has started, the work never runs.
 ///
-/// Without a pool, the work runs on tokio's threads, because the paused clock of a test waits only for those.
+/// Without a pool, the work runs on tokio's threads, because the paused clock of a test waits only for tokio's own
+/// threads.
 pub fn run_on<T: Send + 'static>(
     pool: Option<Arc<Pool>>,
     if_refused: IfRefused,

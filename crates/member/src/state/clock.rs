@@ -1,7 +1,7 @@
-//! The clock from which a member makes all its decisions.
+//! The clock on which a member bases all its decisions.
 //!
-//! It is tokio's clock, so timers of async code agree with it. In a server that is the monotonic clock of the system.
-//! The simulation pauses tokio's clock, and so chooses the time of all parts of a member.
+//! The member uses tokio's clock, so async timers agree with it. In a server, tokio uses the system's monotonic clock.
+//! The simulation pauses tokio's clock, and thereby controls time for all parts of a member.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ impl JobTicker {
         self.last_tick_within(Self::INTERVAL)
     }
 
-    /// The last tick within `longest` from now. If there is none, the end of that period.
+    /// Returns the last tick that occurs within `longest` from now, or the end of that period if it contains no tick.
     pub(crate) fn last_tick_within(self, longest: Duration) -> tokio::time::Instant {
         let latest = now() + longest;
         let after_round = (latest - self.first).as_nanos() % Self::INTERVAL.as_nanos();

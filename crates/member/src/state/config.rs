@@ -103,7 +103,7 @@ impl Feature {
         Self { name: gate.name(), beta: gate.is_beta(), enabled }
     }
 
-    /// The two switches for etcd's stages, and then all gates.
+    /// Returns the default features: etcd's `AllAlpha` and `AllBeta` switches, followed by all gates.
     fn defaults() -> Vec<Self> {
         let stages = [("AllAlpha", false), ("AllBeta", true)];
         let stages = stages.map(|(name, beta)| Self { name, beta, enabled: false });
@@ -112,14 +112,14 @@ impl Feature {
     }
 }
 
-/// Distributed tracing: where spans go, and what they say about this member.
+/// Settings for distributed tracing: where spans are sent, and how they identify this member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TracingConfig {
-    /// `host:port` of the collector. It gets OTLP over gRPC, without TLS.
+    /// `host:port` of the collector. Spans are sent as OTLP over gRPC, without TLS.
     pub address: String,
     /// `service.name` in spans.
     pub service_name: String,
-    /// `service.instance.id` in spans; empty is none.
+    /// `service.instance.id` in spans. If empty, the attribute is omitted.
     pub instance_id: String,
     /// Number of requests traced per million. A sampling decision made by the client takes precedence.
     pub samples_per_million: u32,
@@ -130,8 +130,8 @@ pub struct TracingConfig {
 pub struct RootPassword(Result<String, String>);
 
 impl RootPassword {
-    /// Represents a password that could not be read. A new store then refuses to start; a store with data does not need
-    /// the password.
+    /// Represents a password that could not be read. A member with a new store then refuses to start; a member with
+    /// existing data does not need the password.
     pub fn unreadable(reason: String) -> Self {
         Self(Err(reason))
     }
@@ -176,19 +176,20 @@ pub struct Config {
     pub peer_tls: Tls,
     /// Client URLs of this member, as MemberList shows them.
     pub advertise_client_urls: Vec<String>,
-    /// Peer URLs of this member for the other members. The member's id is computed from them and from the token.
+    /// The peer URLs that this member advertises to its peers. The member's id is derived from these URLs and the
+    /// cluster token.
     pub advertise_peer_urls: Vec<String>,
-    /// The first members of a new cluster, or all members of the cluster that this member joins. Only the first start
-    /// uses this. Empty: this member alone, with its name and its `advertise_peer_urls`.
+    /// The initial members of a new cluster, or all members of the cluster that this member joins. Used only on the
+    /// first start. If empty, the cluster consists of this member alone, with its `name` and `advertise_peer_urls`.
     pub initial_cluster: Vec<InitialMember>,
     /// Discovery settings, with which the members of a new cluster find each other instead of using `initial_cluster`.
     /// The discovery token then becomes the cluster token.
     pub discovery: Option<Discovery>,
-    /// The name that the certificates of other members must have. None: the host in the URL of each member.
+    /// The server name that peer certificates must contain. If `None`, the host in each peer's URL is used.
     pub peer_server_name: Option<String>,
     /// Whether a member without data makes a new cluster or joins an existing one.
     pub initial_cluster_state: ClusterState,
-    /// Salt of the ids, used at the first start only.
+    /// The cluster token, which salts the member ids and the cluster id. Used only on the first start.
     pub initial_cluster_token: String,
     /// Refuse membership changes that would lose the quorum.
     pub strict_reconfig_check: bool,
@@ -196,7 +197,7 @@ pub struct Config {
     pub max_learners: usize,
     /// Force a new cluster that consists of only this member and its data.
     pub force_new_cluster: bool,
-    /// In a cluster, wait less for the first election after a start.
+    /// In a cluster, shorten the wait for the first election after startup.
     pub initial_election_tick_advance: bool,
     /// Time between two heartbeats, one raft tick.
     pub heartbeat_interval: Duration,
@@ -206,11 +207,11 @@ pub struct Config {
     pub raft_read_timeout: Duration,
     /// A connection to another member is closed if a message makes no progress for this long.
     pub raft_write_timeout: Duration,
-    /// Log entries that are kept for members that are behind, up to a limit of bytes.
+    /// Number of log entries retained for lagging members, subject to a limit on their total size.
     pub snapshot_catch_up_entries: usize,
     /// Ask for pre-votes before an election.
     pub pre_vote: bool,
-    /// Largest proposal in bytes; a message may be 512 KiB larger.
+    /// Maximum size of a proposal in bytes. A gRPC message may be 512 KiB larger.
     pub max_request_bytes: usize,
     /// Maximum number of operations in each part of a transaction.
     pub max_txn_ops: usize,
@@ -224,7 +225,7 @@ pub struct Config {
     pub quota_bytes: Option<u64>,
     /// Number of keys and revisions that a compaction checks in one step.
     pub compaction_batch: usize,
-    /// Pause between these steps.
+    /// Pause between the steps of a compaction.
     pub compaction_pause: Duration,
     /// Automatic compaction.
     pub auto_compaction: AutoCompaction,
@@ -232,7 +233,7 @@ pub struct Config {
     pub watch_progress_interval: Duration,
     /// Keep the memory of the process from being swapped out.
     pub memory_lock: bool,
-    /// If the database file has at least this many free bytes at the start, it is defragmented. 0: never.
+    /// The database file is defragmented at startup if it has at least this many free bytes. 0 disables this.
     pub defragment_at_start_bytes: u64,
     /// With the gate LeaseCheckpoint: time between two checkpoints of the remaining time of a lease.
     pub lease_checkpoint_interval: Duration,
@@ -285,7 +286,7 @@ pub struct Config {
     pub root_password: Option<RootPassword>,
     /// Raise the limit of open files of this process to the maximum that the system allows, as etcd does.
     pub raise_open_files: bool,
-    /// After a termination signal, end with the same signal, as etcd does.
+    /// After handling a termination signal, terminate the process with that same signal, as etcd does.
     pub exit_by_signal: bool,
 }
 
@@ -380,7 +381,7 @@ impl Config {
         Paths::below(&self.data_dir, self.wal_dir.clone())
     }
 
-    /// Number of log entries that are kept for members that are behind.
+    /// Returns the number of log entries retained for lagging members.
     pub(crate) fn kept_entries(&self, alone: bool) -> u64 {
         if alone { 0 } else { self.snapshot_catch_up_entries as u64 }
     }
@@ -392,7 +393,7 @@ impl Config {
         if is_default && self.has(Gate::KeepLogForAbsentMembers) { BACKLOG_BYTES_MAX } else { 0 }
     }
 
-    /// How long a request may take: 5 s for the disk and the queue, and two elections.
+    /// Returns the request timeout: 5 seconds for disk I/O and queueing, plus two election timeouts.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout
     }

@@ -44,11 +44,12 @@ use crate::store::database::disk_state::FileState;
 use crate::store::database::{Store, StoreSizes};
 use crate::watch::wakes::StreamWakers;
 
-/// A read that is canceled after this time counts as slow. This is when etcd would retry the read index request.
+/// A read that is canceled after waiting this long counts as slow. etcd retries its read index request after the same
+/// time.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
-/// Runs a function if the enclosing future is dropped before it completes. Most clients cancel before the server's
-/// timeout.
+/// Runs a function if the enclosing future is dropped before it completes. This is needed for metrics, because most
+/// clients cancel before the server's timeout.
 struct OnCancel<F: Fn()>(F);
 
 impl<F: Fn()> OnCancel<F> {
@@ -146,19 +147,19 @@ impl MemberState {
         }
     }
 
-    /// Version of the data format, as etcd names it.
+    /// Returns the version of the data format, which etcd calls the storage version.
     pub fn storage_version(&self) -> String {
         self.cluster.read().storage_version().to_string()
     }
 
     /// Waits until a read of the local store is linearizable.
     ///
-    /// A member without others does not wait, because it has applied all acknowledged writes
-    /// (`docs/decisions/0002-reads-of-a-sole-voter.md`). In a larger cluster, the reads of one turn of this thread
-    /// share one read index.
+    /// A single member does not wait, because it has applied all acknowledged writes
+    /// (`docs/decisions/0002-reads-of-a-sole-voter.md`). In a larger cluster, all reads that this thread starts in one
+    /// scheduler turn share one read index.
     ///
     /// # Errors
-    /// [`Error::Timeout`], also without a leader; [`Error::Stopped`].
+    /// [`Error::Timeout`], including when there is no leader; [`Error::Stopped`].
     pub async fn wait_for_linearizable_read(&self) -> Result<(), Error> {
         if self.raft.status.is_sole_leader.load(Ordering::Acquire) {
             return Ok(());
@@ -171,21 +172,22 @@ impl MemberState {
         self.wait_for_raft_thread().await
     }
 
-    /// Waits until the member is published. Only committing one of its own entries proves that it has the cluster's
-    /// log. If its peers were restored, it may be ahead of their log, and every read index would appear to be applied.
+    /// Waits until the member is published. Only the commit of one of its own entries proves that the member has the
+    /// cluster's log. If the peers were restored, the member may be ahead of their log, and every read index would then
+    /// appear to be applied already.
     async fn wait_until_published(&self) -> Result<(), Error> {
         let waited =
             tokio::time::timeout(self.config.request_timeout(), self.lifecycle.published()).await;
         waited.map_err(|_| Error::Timeout)
     }
 
-    /// Waits for a response of the raft thread, even if this member is the only voter. If the thread answers, writes
+    /// Waits for a response from the raft thread, even if this member is the only voter. A response shows that writes
     /// work too.
     ///
     /// # Errors
     /// As [`Self::wait_for_linearizable_read`].
     pub async fn wait_for_raft_thread(&self) -> Result<(), Error> {
-        // Boxed, because a single member's reads do not come here, and their futures should be small.
+        // Boxed to keep the future of a read small. Reads on a single member never reach this code.
         let response = Box::pin(async {
             let started = clock::now();
             let cancelled = OnCancel(|| {
@@ -225,8 +227,8 @@ impl MemberState {
     /// Proposes a request and waits for its outcome. `body` is the request as the client encoded it.
     ///
     /// # Errors
-    /// [`Error::InvalidAuthToken`], [`Error::RequestTooLarge`], [`Error::Timeout`], [`Error::Stopped`]. An error of
-    /// apply is inside the outcome.
+    /// [`Error::InvalidAuthToken`], [`Error::RequestTooLarge`], [`Error::Timeout`], [`Error::Stopped`]. An error from
+    /// apply is returned inside the outcome.
     pub async fn propose(
         &self,
         credentials: impl HasCredentials,
@@ -255,7 +257,7 @@ impl MemberState {
                     Err(error) => Err(error),
                 }
             }
-            // Boxed, because the future of a proposal should be small.
+            // Boxed to keep the future of a proposal small.
             true => {
                 Box::pin(self.encode_with_caller(id, credentials.credentials(), kind, body)).await
             }
@@ -293,8 +295,8 @@ impl MemberState {
         outcome
     }
 
-    /// Returns whether a paused reader should let a physical compaction proceed. The reader's view pins the old pages,
-    /// so on a full volume the compaction would free no space.
+    /// Returns whether a paused reader should let a physical compaction proceed. It should not on a full volume: the
+    /// reader's view pins the old pages, so the compaction would free no space.
     pub fn may_compact_under_readers(&self) -> bool {
         self.is_compaction_awaited()
             && !self.store.flush.has_little_space()
@@ -307,8 +309,8 @@ impl MemberState {
         self.raft.status.removals_awaited.load(Ordering::Relaxed) > 0
     }
 
-    /// Waits for a physical compaction. The response comes when the old records are removed, which may take long. So the
-    /// deadline counts only until the compaction is applied, as in etcd.
+    /// Waits for a physical compaction. The response is sent once the old records are removed, which may take a long
+    /// time. As in etcd, the deadline therefore applies only until the compaction entry is applied.
     async fn wait_for_physical_compaction(
         &self,
         mut receiver: oneshot::Receiver<Outcome>,
@@ -316,8 +318,8 @@ impl MemberState {
     ) -> Result<Result<Outcome, oneshot::error::RecvError>, Elapsed> {
         loop {
             let waited = with_deadline(Some(deadline), &mut receiver).await;
-            // This thread cannot tell which compactions have been applied. But if no applied compaction is awaiting a
-            // response, this one was lost.
+            // This thread cannot tell which compactions have been applied. However, if no applied compaction is
+            // awaiting a response, this compaction must have been lost.
             if waited.is_ok() || !self.is_compaction_awaited() {
                 return waited;
             }
@@ -328,7 +330,7 @@ impl MemberState {
     /// Turns the result of waiting for a proposal into its outcome or an error. `started` is the time of the proposal.
     ///
     /// # Errors
-    /// Those of [`Self::timeout_error`], [`Error::Stopped`].
+    /// Any error from [`Self::timeout_error`], or [`Error::Stopped`].
     pub fn proposal_outcome(
         &self,
         waited: Result<Result<Outcome, oneshot::error::RecvError>, Elapsed>,
@@ -372,7 +374,7 @@ impl MemberState {
             }
         };
         match is_connected {
-            // An election can take longer than two of its timeouts.
+            // The check above misses an election that took longer than two election timeouts.
             true if started < elected && self.had_leader_since(started) => Error::TimeoutLeaderFail,
             true => Error::Timeout,
             false => Error::TimeoutConnectionLost,
@@ -392,7 +394,7 @@ impl MemberState {
         self.raft.status.is_learner.store(learns, Ordering::Relaxed);
     }
 
-    /// Ends this member, because it was removed from the cluster.
+    /// Stops this member because it was removed from the cluster.
     pub fn stop_as_removed(&self) {
         self.lifecycle.advance(Transition::Stop(StopReason::Removed));
     }
@@ -409,8 +411,8 @@ impl MemberState {
         Ok(raft_request::encode_with_caller(id, &caller, kind, body))
     }
 
-    /// Rejects a request that adds `cost` bytes if they exceed the quota, or if the disk may have no space for them.
-    /// Raises the NOSPACE alarm then.
+    /// Rejects a request that adds `cost` bytes if those bytes would exceed the quota or might not fit on the disk. In
+    /// that case, also raises the NOSPACE alarm.
     ///
     /// # Errors
     /// [`Error::NoSpace`].
@@ -426,8 +428,9 @@ impl MemberState {
         } else if !self.disk_is_full() {
             return Ok(());
         }
-        // New data is refused until the NOSPACE alarm is disarmed, but this member has space again and raises no alarm.
-        // Otherwise the alarms of several members could not be disarmed one after the other.
+        // This can also be reached when the member has space again but a NOSPACE alarm is still active. New data is
+        // then rejected without raising an alarm. Otherwise the alarms of several members could not be disarmed one at
+        // a time.
         Err(Error::NoSpace)
     }
 
@@ -463,7 +466,8 @@ impl MemberState {
     }
 
     /// Returns whether `cost` more bytes justify the NOSPACE alarm. A follower that is catching up still holds records
-    /// that the leader removed long ago. It defers to the leader until it has removed them too.
+    /// that the leader removed long ago, so it leaves the quota check to the leader until it has removed those records
+    /// too.
     pub fn exceeds_quota(&self, cost: u64) -> bool {
         let catches_up = || {
             !self.lifecycle.is_published()
@@ -473,7 +477,7 @@ impl MemberState {
         self.store.is_near_quota(cost) && (self.is_leader() || !catches_up())
     }
 
-    /// Reports a full disk. Raises the NOSPACE alarm, unless `repair::running::full_member` is to query the peers
+    /// Reports a full disk. Raises the NOSPACE alarm, unless `repair::running::full_member` has to query the peers
     /// first.
     pub(crate) fn report_full_disk(&self) {
         let disk = &self.store.disk;

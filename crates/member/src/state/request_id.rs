@@ -29,7 +29,7 @@ impl IdGenerator {
         self.prefix | (suffix & SUFFIX_MASK)
     }
 
-    /// An id for a lease, if its client gave none. It is never 0 or negative.
+    /// Returns an id for a lease whose client did not choose one. The id is always positive.
     pub fn next_lease(&self) -> i64 {
         loop {
             let id = (self.next() & (i64::MAX as u64)) as i64;

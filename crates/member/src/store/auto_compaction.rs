@@ -1,6 +1,7 @@
 //! Automatic compaction: `--auto-compaction-mode` and `--auto-compaction-retention`.
 //!
-//! [`Schedule`] decides from times and revisions, without a clock of its own. The task around it waits and proposes.
+//! [`Schedule`] makes its decisions from the times and revisions passed to it, and never reads a clock. A task runs the
+//! timer and proposes the compactions.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ pub(crate) enum Schedule {
         /// The revision at each check, the oldest first. The oldest one is `period` older than the newest.
         samples: VecDeque<i64>,
         last: Instant,
-        /// The first compaction waits for a whole period.
+        /// Whether no compaction has run yet. The first compaction waits for a whole period.
         first: bool,
         compacted: i64,
     },
@@ -59,7 +60,7 @@ impl Schedule {
         }
     }
 
-    /// Notes the current revision; to be called once at the start and after each interval.
+    /// Records the current revision. Must be called once at startup, and after each interval.
     pub(crate) fn record_revision(&mut self, revision: i64) {
         let interval = self.interval();
         if let Self::Periodic { period, samples, .. } = self {
@@ -86,7 +87,7 @@ impl Schedule {
         }
     }
 
-    /// Called when the compaction at `revision` is done, by this member or by a client.
+    /// Called when the store has been compacted at `revision`, either by this schedule or by a client.
     pub(crate) fn mark_compacted(&mut self, now: Instant, revision: i64) {
         match self {
             Self::Periodic { last, first, compacted, .. } => {

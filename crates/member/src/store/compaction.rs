@@ -18,7 +18,7 @@ use crate::state::member::MemberState;
 /// Proposes a compaction at the requested revision, or at one just below it.
 ///
 /// # Errors
-/// The errors of any proposal. An error of apply is inside the outcome.
+/// The errors of any proposal. An error from apply is returned inside the outcome.
 pub async fn propose(
     member: &MemberState,
     credentials: impl HasCredentials,
@@ -28,7 +28,8 @@ pub async fn propose(
     let body = CompactionRequest { revision, ..request }.encode_to_vec();
     let mut outcome = member.propose(credentials, RequestKind::Compaction, &body).await?;
     if revision < request.revision && matches!(outcome.result, Err(Error::Compacted)) {
-        // The last compaction removed everything that this one may remove.
+        // Report success, because the previous compaction already removed everything that this compaction may safely
+        // remove.
         outcome.result = Ok(ApplyResponse::Done);
     }
     Ok(outcome)
@@ -40,13 +41,13 @@ async fn safe_revision(member: &MemberState, revision: i64) -> Result<i64, Error
         return Ok(revision);
     }
     if revision > member.reader.current_revision() {
-        // Another member may be ahead.
+        // Catch up first, because the client may have seen the revision on a member that is further ahead.
         member.wait_for_linearizable_read().await?;
     }
     let reader = member.reader.clone();
     let found =
         blocking::run(IfRefused::RunHere, move || match reader.safe_compact_revision(revision) {
-            // No later revision is safe, or there was another compaction in between.
+            // No revision after the last compaction is safe, or another compaction has happened in the meantime.
             Err(etched_mvcc::Error::Compacted) => reader.compact_revision(),
             // Ignore other errors. Damaged records are reported by the threads that need them.
             found => found.unwrap_or(revision),

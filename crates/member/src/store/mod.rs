@@ -1,6 +1,7 @@
-//! The database file: flushing, compaction and upkeep.
+//! The database file: flushing, compaction and automatic maintenance.
 //!
-//! A job gets only the handles that it needs. `start::tasks` hands them out, and cancels the job when the member stops.
+//! Each job receives only the handles that it needs. `start::tasks` passes the handles to the job, and cancels the job
+//! when the member stops.
 
 pub(crate) mod auto_compaction;
 pub mod compaction;

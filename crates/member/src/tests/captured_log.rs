@@ -12,14 +12,14 @@ thread_local! {
     static LINES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Starts collecting log lines. A thread-local subscriber could miss some, because `tracing` caches globally that no
-/// subscriber is interested in a call site.
+/// Starts collecting log lines with a global subscriber. A thread-local subscriber could miss lines, because `tracing`
+/// caches globally that no subscriber is interested in a call site.
 pub(super) fn collect() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| tracing::subscriber::set_global_default(Collector).unwrap());
 }
 
-/// The lines with this text since the last call.
+/// Returns the lines containing `text` that were logged since the last call.
 pub(super) fn take(text: &str) -> Vec<String> {
     LINES.take().into_iter().filter(|line| line.contains(text)).collect()
 }

@@ -80,7 +80,7 @@ impl Running {
 
 #[test]
 fn a_store_is_replaced_only_after_it_was_equal_to_that_of_the_same_process() {
-    // `nonces` holds the peers' nonce at a matching entry, then at a differing one.
+    // `nonces` holds the nonce that the peers report first for a matching entry, and then for a differing entry.
     for (stores_were_compared, nonces, wanted) in [
         (true, [1, 1], "repair"),
         (true, [1, 2], "stop"),

@@ -1,5 +1,5 @@
-//! Tests what a running member saves about its cluster, what it learns from its peers, and when it stops in their
-//! favour.
+//! Tests what a running member saves about its cluster, what it learns from its peers, and when it stops because their
+//! history differs.
 
 use std::sync::Arc;
 
@@ -152,7 +152,8 @@ fn members_of_another_history_without_a_leader_are_reported_once() {
     });
 }
 
-/// Otherwise a repair would wait for the removed member, which is still listed in the flags.
+/// The `peers` file must be saved. Otherwise a repair would wait for the removed member, which is still listed in the
+/// flags.
 #[test]
 fn the_last_of_two_members_saves_that_it_is_alone() {
     let initial = |id| InitialMember { name: format!("m{id}"), peer_urls: urls(id) };

@@ -110,7 +110,7 @@ pub(super) fn with_config(config: Config, test: impl AsyncFnOnce(&Running) + Sen
         .start_paused(true)
         .build()
         .unwrap();
-    // A member keeps its timers in thread-local variables.
+    // Use a new thread, because a member keeps its timers in thread-local variables.
     std::thread::scope(|scope| drop(scope.spawn(|| runtime.block_on(run()))));
 }
 

@@ -169,7 +169,7 @@ async fn an_older_copy_starts_only_when_no_member_can_have_the_lost_entry() {
     member.others.refuse(3, STATUS, 500);
     assert_eq!((&*member.outcome().await, member.loss()), ("starts", None));
 
-    // The others are rolled back too, and write another entry at that index.
+    // The peers are rolled back too, and write a different entry at the index of the lost entry.
     let member = member.lose(20).beside(HEALTHY);
     assert_has(&member.outcome().await, ":2 may have them");
     let member = member.beside(|view| view.history.insert(history(1, 8)).record(20, 3, None));

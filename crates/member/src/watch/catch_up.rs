@@ -3,7 +3,7 @@
 //! A round ([`etched_watch::CatchUp`]) reads without a lock, but its events are sent by the network threads, which also
 //! serve requests. The next round therefore starts only once those events have been sent. While there are writes, each
 //! round is followed by a pause of the same length. Catching up thus takes at most half of a network thread's time, in
-//! pieces of [`Budget::sent`] bytes, and less on a busy machine. It never stops entirely, because a pause lasts at most
+//! chunks of [`Budget::sent`] bytes, and less on a busy machine. It never stops entirely, because a pause lasts at most
 //! [`PAUSE_MAX`]. No pause follows an [urgent](etched_watch::RoundOutcome::is_urgent) round.
 
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use crate::state::member::MemberState;
 
 /// The longest wait for the events of a round to be sent, and the longest pause after a round.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// After this much time without a write, there are no pauses.
+/// Rounds run without pauses once there has been no write for this long.
 const QUIET_AFTER: Duration = Duration::from_millis(100);
 
 /// The store cannot be read.
@@ -27,7 +27,7 @@ pub struct Unreadable(etched_mvcc::RecordsError);
 /// Runs rounds until the hub is closed.
 ///
 /// # Errors
-/// The store cannot be read. Then all streams are ended, because a watcher must not miss an event.
+/// Fails if the store cannot be read. All streams are then closed, because a watcher must not miss an event.
 pub fn run(mut catch_up: CatchUp, member: &MemberState) -> Result<(), Unreadable> {
     let budget = Budget::default();
     let mut writes = WriteActivity::new(&member.raft.status);

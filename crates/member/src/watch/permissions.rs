@@ -38,7 +38,7 @@ impl MemberState {
         }
         let caller = self.caller(credentials)?;
         let user = match caller.username.as_str() {
-            // Authentication may be enabled later.
+            // Record the certificate's user even while authentication is disabled, because it may be enabled later.
             "" => credentials.certificate_user().unwrap_or_default(),
             user => user,
         };
@@ -50,7 +50,7 @@ impl MemberState {
     /// Rechecks the permissions of all watches. Called after `change` to users or roles is applied, and before any
     /// later entry.
     ///
-    /// Editing a role takes a revocation followed by a grant. A watch therefore stays open until it would deliver an
+    /// Editing a role requires a revocation followed by a grant. A watch therefore stays open until it would deliver an
     /// event that its user may not read.
     pub(crate) fn end_forbidden_watches(&self, change: &AuthRequest) {
         let may_forbid = matches!(
@@ -68,8 +68,8 @@ impl MemberState {
         }
         let access = |user: &str, key: Bytes, range_end: Bytes| {
             if user.is_empty() {
-                // The client may have a password. It authenticates when it reopens a closed stream, but would abandon a
-                // canceled watch.
+                // Close the stream instead of canceling the watch. The client may have a password, with which it
+                // authenticates when it reopens a closed stream, but it would abandon a canceled watch.
                 return Access::Closed;
             }
             // No token is involved, so use the maximum revision to pass the check for a stale auth revision.

@@ -1,7 +1,7 @@
 //! Wakes watch streams in batches, one batch per network thread.
 //!
 //! ```text
-//! raft thread, catch-up ── wakers of a batch ──> list of each thread ──one wake-up──> StreamWakers::run there
+//! apply, catch-up ── wakers of a batch ──> per-thread list ──one wake-up──> StreamWakers::run on that thread
 //! ```
 //! [`StreamWakers::run`] wakes the streams from the thread that owns them. They therefore all run before their
 //! connections do, and each connection sends the events of all its streams in a single write. If they were woken from
@@ -30,7 +30,7 @@ struct ThreadWakers {
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// At most one for each stream of the thread.
+    /// At most one waker per stream on this thread.
     wakers: Vec<Waker>,
     /// The number of acknowledgements requested so far. `served` counts the completed ones.
     requested: u64,
@@ -145,7 +145,7 @@ mod tests {
             while seen.get() < 10 {
                 yield_now().await;
             }
-            // A compaction cancels them all: each has something to send.
+            // A compaction cancels all watchers, so each stream has a response to send.
             let compacted = hub.notify_compacted(5);
             let waiter = std::thread::spawn({
                 let streams = Arc::clone(&streams);

@@ -1,8 +1,9 @@
 //! Forwards requests that only the leader can serve to the leader's peer URLs.
 //!
 //! ```text
-//! time to live, promotion, renewals ──> do I lead? no ──> who does? ──> POST /leases/internal,
-//!        └── yes: here                                                  /members/promote/<id>, /leases
+//! time to live, promotion, renewals ──> is this member the leader?
+//!   ├── yes: handle the request locally
+//!   └── no:  find the leader ──> POST /leases/internal, /members/promote/<id> or /leases
 //! ```
 //! If the leader is unreachable or has lost leadership, the request is retried until it times out. A new leader is
 //! tried immediately.
@@ -79,7 +80,7 @@ pub async fn time_to_live(
 /// Asks the leader to promote a learner, with the token of the caller. Returns all members after the change.
 ///
 /// # Errors
-/// Why the leader refuses; [`Error::NoLeader`], [`Error::Timeout`].
+/// The error with which the leader rejects the promotion; [`Error::NoLeader`], [`Error::Timeout`].
 pub async fn promote(
     member: &MemberState,
     id: u64,

@@ -39,7 +39,7 @@ pub struct RightsRequest {
     /// Empty for a caller without a valid token or certificate.
     #[prost(string, tag = "1")]
     user: String,
-    /// The SHA-256 of the encoded [`Rights`] that the sender has for this user.
+    /// The SHA-256 digest of this user's encoded [`Rights`], according to the sender's auth store.
     #[prost(bytes = "vec", tag = "2")]
     digest: Vec<u8>,
 }
@@ -56,7 +56,7 @@ struct Rights {
     roles: Vec<authpb::Role>,
 }
 
-/// Identifies a state of the auth store. AuthEnable does not raise the revision.
+/// Identifies a state of the auth store. The revision alone is not enough, because AuthEnable does not increment it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct AuthVersion {
     is_enabled: bool,
@@ -69,11 +69,11 @@ impl AuthVersion {
     }
 }
 
-/// Runs `check` when this member has the caller's current rights: after `catch_up`, or as soon as the leader has
-/// confirmed them.
+/// Runs `check` once the local copy of the caller's permissions is known to be current: either after `catch_up`
+/// completes, or as soon as the leader confirms the permissions.
 ///
 /// # Errors
-/// Those of `catch_up` and of `check`.
+/// Any error from `catch_up` or `check`.
 pub async fn check_current<T>(
     member: &MemberState,
     credentials: &Credentials,
@@ -115,7 +115,7 @@ async fn check_when_confirmed<T>(
     }
 }
 
-/// Whether the leader has the same rights for `user` as this member.
+/// Asks the leader whether its permissions for `user` match the local ones.
 async fn ask_leader(member: &MemberState, user: String) -> bool {
     let Some(digest) = local_digest(member, user.clone()).await else { return false };
     let mut request = PeerRequest::post(PATH, RightsRequest { user, digest }.encode_to_vec());
@@ -131,7 +131,8 @@ async fn ask_leader(member: &MemberState, user: String) -> bool {
     confirmed.await == Ok(true)
 }
 
-/// Whether this member has the same rights as the sender of `request`. Call it after a read index.
+/// Returns whether the local permissions of the user in `request` match the sender's digest. The caller must wait for a
+/// read index first.
 pub async fn are_equal(member: &MemberState, request: RightsRequest) -> bool {
     local_digest(member, request.user).await == Some(request.digest)
 }
@@ -148,7 +149,7 @@ async fn local_digest(member: &MemberState, user: String) -> Option<Vec<u8>> {
     blocking::run(IfRefused::RunHere, work).await.flatten()
 }
 
-/// A user or a role that does not exist has no rights.
+/// Collects the permissions of `user`. A user or role that does not exist has no permissions.
 fn rights_of(users: &Users, user: String) -> Rights {
     let password_hash = users.password(&user).ok().and_then(|password| password.hash);
     let names = match users.read(&AuthRequest::AuthUserGet(pb::AuthUserGetRequest { name: user })) {

@@ -19,7 +19,7 @@ pub type ChunkReceiver = mpsc::Receiver<Option<Bytes>>;
 pub type ResponseFuture<'a, B> = BoxFuture<'a, Result<Response<B>, Error>>;
 
 pub trait PeerHttp: Send + Sync {
-    /// Sends a request, and waits at most for `wait`. An `idempotent` one may arrive twice.
+    /// Sends a request, and waits up to `wait` for the response. An `idempotent` request may be delivered twice.
     fn request<'a>(
         &'a self,
         url: &'a str,

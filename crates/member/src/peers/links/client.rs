@@ -1,6 +1,6 @@
 //! Sends requests to other members over HTTP/1, except for raft messages.
 //!
-//! Rare requests have a connection of their own. Renewals of leases can be many, and share connections.
+//! Each infrequent request opens its own connection. Lease renewals can be frequent, so they reuse connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -169,7 +169,7 @@ impl PeerClient {
         response
     }
 
-    /// Sends a request to each of `urls` until one of them responds. None if none does.
+    /// Tries each of `urls` in order until one responds. Returns `None` if no URL responds.
     pub(crate) async fn request_any(
         &self,
         urls: &[String],
@@ -196,7 +196,7 @@ mod tests {
 
     use super::*;
 
-    /// Longer than any response here takes.
+    /// A timeout that no response in these tests should reach.
     const WAIT: Duration = Duration::from_secs(10);
 
     fn run<T>(work: impl Future<Output = T>) -> T {

@@ -1,4 +1,4 @@
-//! Limits the messages of other members that wait for the raft thread.
+//! Limits the peer messages that are queued for the raft thread.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -9,8 +9,8 @@ use prost::Message as _;
 /// Messages that exceed the byte budget are dropped too, unless the queue is empty.
 pub const WAITING_MAX: usize = 16 << 10;
 
-/// Counts the messages of other members that wait for the raft thread. Each message is added before it is queued, so
-/// the counters never underflow.
+/// Counts the peer messages that are queued for the raft thread. Each message is counted before it is queued, so the
+/// counters never underflow.
 #[derive(Debug)]
 pub struct MessageBudget {
     messages: AtomicUsize,
@@ -37,7 +37,7 @@ impl MessageBudget {
         !is_full
     }
 
-    /// Called when the raft thread takes a message.
+    /// Returns a message's share of the budget. Called when the raft thread dequeues the message.
     pub fn remove(&self, message: &Message) {
         let bytes = message.encoded_len();
         let messages = self.messages.fetch_sub(1, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! The handles through which a member reaches the others, and what it has received from them.
+//! The handles through which a member communicates with its peers, and the data received from them.
 
 pub mod calls;
 pub mod client;
@@ -17,15 +17,15 @@ use network::Network;
 use received_snapshots::ReceivedSnapshots;
 
 pub struct PeerHandles {
-    /// Sends requests, except raft's messages.
+    /// Sends all requests other than raft messages.
     pub(crate) client: PeerClient,
     /// Sends raft's messages.
     pub(crate) network: Box<dyn Network>,
-    /// Limits the messages of other members that wait for the raft thread.
+    /// Limits the peer messages that are queued for the raft thread.
     pub(crate) incoming: MessageBudget,
     /// Received snapshots that raft may install.
     pub(crate) received: ReceivedSnapshots,
-    /// Limits the hashes that are computed at the same time for other members.
+    /// Limits how many hashes are computed concurrently for peers.
     pub(crate) hash_permits: Arc<Semaphore>,
 }
 

@@ -1,4 +1,4 @@
-//! The stores that were made from received snapshots, until `receive_snapshot` installs one of them at a restart.
+//! Tracks the stores built from received snapshots, until `receive_snapshot` installs one of them during a restart.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,9 +18,10 @@ pub struct ReceivedSnapshots(Mutex<BTreeMap<u64, ReceivedStore>>);
 
 #[derive(Debug, Default)]
 pub(crate) struct ReceivedStore {
-    /// Number of snapshot messages for this store that raft has not refused. The store is removed when it is 0.
+    /// Number of snapshot messages for this store that raft has not rejected. The store is removed when the count drops
+    /// to 0.
     messages: usize,
-    /// The prepared index of the file that currently has this snapshot's name.
+    /// The key index that was built for the file that currently has this snapshot's name.
     prepared: Option<PreparedIndex>,
 }
 
@@ -36,8 +37,8 @@ impl ReceivedSnapshots {
     ) -> io::Result<()> {
         let mut announced = self.0.lock();
         let renamed = disk.rename(unfinished, &snapshot_path(directory, index));
-        // An older store with this name may be replaced even if the rename returned an error. And to save memory, only
-        // the newest index is kept.
+        // Drop all earlier key indexes, for two reasons. An older store with this name may have been replaced even if
+        // the rename returned an error. Also, keeping only the newest key index saves memory.
         announced.values_mut().for_each(|other| other.prepared = None);
         renamed?;
         let announcement = announced.entry(index).or_default();
@@ -51,7 +52,7 @@ impl ReceivedSnapshots {
         Self(Mutex::new(std::mem::take(&mut *self.0.lock())))
     }
 
-    /// Removes and returns the index and the checksums of the store at `index`.
+    /// Removes and returns the key index and the checksums of the store at raft index `index`.
     pub fn take_prepared(&self, index: u64) -> Option<PreparedIndex> {
         self.0.lock().remove(&index)?.prepared
     }
@@ -68,7 +69,7 @@ impl ReceivedSnapshots {
                     "snapshot-index" = index,
                     "removed a snapshot that is not needed"
                 ),
-                // The next start tries again.
+                // The next startup retries the removal.
                 Err(error) => {
                     tracing::warn!("snapshot-index" = index, error = %error, "failed to remove a snapshot that is no longer needed")
                 }

@@ -20,11 +20,11 @@ pub struct Waiter {
 pub enum Event {
     /// An entry to replicate. `id` is also in its header.
     Propose { id: u64, data: Bytes, waiter: Option<Waiter> },
-    /// A change of the members to replicate.
+    /// A membership change to replicate.
     Reconfigure { change: ConfChange, waiter: Waiter },
     /// Linearizable reads that wait for a read index.
     Read(ReadWaiter),
-    /// Renewals of leases wait until a quorum has confirmed the leader. They do not wait for apply.
+    /// Lease renewals that wait for a quorum to confirm the leader. They do not wait for apply.
     Renew(RenewalWaiter),
     /// A raft message of another member.
     Message(Box<Message>),
@@ -42,17 +42,17 @@ pub enum Event {
     Transfer(u64),
     /// Like `Transfer`, but prefers another member if the given one avoids leadership.
     Resign(u64),
-    /// Return the last log index of each member. None if this member does not lead.
+    /// Requests the last log index of each member. The response is `None` if this member is not the leader.
     Matched(oneshot::Sender<Option<Vec<(u64, u64)>>>),
     /// Records up to this revision are visible in the database file.
     Flushed(etched_mvcc::Revision),
     /// All appends up to and including this sequence number are on disk.
     Persisted(u64),
-    /// The log thread, the apply thread or a check of the store has failed. The member ends.
+    /// The log thread, the apply thread or a check of the store has failed, so the member must stop.
     Failed(Box<Fatal>),
     /// The compacted records have been removed from the database file, so these clients can get their responses.
     RecordsRemoved(Vec<Waiter>),
-    /// The hash of a compaction is done, so its old records can be removed.
+    /// The hash of a compaction has been computed, so the compacted records can be removed.
     HashDone,
     /// Something that the raft thread waits for may have happened.
     Wake,
@@ -61,13 +61,14 @@ pub enum Event {
 }
 
 impl Event {
-    /// Reports that the store is unreadable. The member stops, so that it does not build on bad data.
+    /// Creates the event for an unreadable store. The event stops the member, so that it does not continue with bad
+    /// data.
     pub(crate) fn unreadable(reason: String) -> Self {
         Self::Failed(Box::new(Fatal::Unreadable(reason)))
     }
 }
 
-/// Notified when the reads from one turn of a network thread may proceed.
+/// Notified when the reads that a network thread started in one scheduler turn may proceed.
 pub(crate) type ReadWaiter = oneshot::Sender<()>;
 
 /// Receives the ids of the leases that unapplied log entries grant or revoke.

@@ -34,11 +34,11 @@ pub struct RaftHandle {
     pub(crate) status: RaftStatus,
     pub(crate) pauses: PauseDetector,
     pub(crate) ids: IdGenerator,
-    /// Woken when this member begins to lead: the first entry of its term is applied.
+    /// Notified when this member, as leader, has applied the first entry of its term.
     pub(crate) became_leader: Notify,
-    /// Woken when the leader has changed, or when there is none any more.
+    /// Notified when the leader changes or is lost.
     pub(crate) leader_changed: Notify,
-    /// Woken when an entry that raises an alarm is applied.
+    /// Notified when an entry that raises the NOSPACE alarm is applied, or when a deferred alarm is no longer needed.
     pub(crate) alarm_raised: Notify,
     /// Entries up to this index are replayed at startup. Their changes are not logged again.
     pub(crate) replayed: u64,
@@ -77,7 +77,8 @@ impl RaftHandle {
         self.inbox.push(Event::Failed(Box::new(error)));
     }
 
-    /// Waits until the leader, or its absence, satisfies `fits`. Returns false if the deadline passes first.
+    /// Waits until the current leader (`None` if there is no leader) satisfies `fits`. Returns false if the deadline
+    /// passes first.
     pub(crate) async fn wait_for_leader(
         &self,
         deadline: Instant,
@@ -143,7 +144,7 @@ impl RaftHandle {
         self.ids.next_lease()
     }
 
-    /// Notes and logs that a compaction is complete.
+    /// Records the time at which a compaction completed, and logs the completion.
     pub(crate) fn mark_compacted(&self, revision: i64) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.status.compacted_at.store(now.as_secs() as i64, Ordering::Relaxed);

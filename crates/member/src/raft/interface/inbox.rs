@@ -47,12 +47,12 @@ impl<E> Inbox<E> {
         }
     }
 
-    /// Adds all of `events` as [`Inbox::push`] does, and empties it.
+    /// Adds all of `events` as [`Inbox::push`] does, leaving `events` empty.
     pub fn append(&self, events: &mut Vec<E>) {
         let mut queue = self.queue.lock();
         if queue.closed {
             drop(queue);
-            // Not under the lock, see `close`.
+            // Drop the events after releasing the lock; see `close` for the reason.
             events.clear();
             return;
         }
@@ -109,14 +109,14 @@ impl<E> Inbox<E> {
         std::mem::swap(batch, &mut self.queue.lock().events);
     }
 
-    /// Called when the consumer has ended. Drops all waiting events, and all later ones.
+    /// Closes the inbox after the consumer has exited. Drops the queued events, and any that are pushed later.
     pub fn close(&self) {
         let dropped = {
             let mut queue = self.queue.lock();
             queue.closed = true;
             std::mem::take(&mut queue.events)
         };
-        // Dropped after the lock is free, because this may wake threads that use the inbox.
+        // Drop the events after releasing the lock, because dropping them may wake threads that use the inbox.
         drop(dropped);
     }
 }

@@ -14,7 +14,7 @@ use crate::repair::evidence::history::LogHistory;
 
 /// The name of the marker file.
 pub(crate) const MARKER: &str = etched_datadir::paths::LOST_ENTRIES;
-/// The file begins with this text and the index.
+/// The marker file begins with this text, followed by the index of the lost entry.
 const MARKER_PREFIX: &str = "another member knows that this member has acknowledged commit index ";
 /// Maximum number of bytes read from the marker file.
 const BYTES_MAX: usize = 64 << 10;
@@ -53,7 +53,7 @@ impl LostEntries {
     }
 }
 
-/// Records the loss in the log's directory `dir`, and returns the message with which the member stops.
+/// Writes the marker file to the WAL directory `dir`, and returns the error message with which the member stops.
 pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, last: u64) -> String {
     if let Err(error) = (LostEntries { index: commit, witness: None }).write(disk, dir) {
         tracing::error!(error = %error, "cannot record the loss of entries; do not start this member again");
@@ -63,7 +63,7 @@ pub(crate) fn record(disk: &impl Disk, dir: &Path, member: u64, commit: u64, las
     format!("{found}. {}", advice(member, None))
 }
 
-/// Whether the log in `dir` has lost entries.
+/// Returns whether the WAL directory `dir` contains the marker file for lost entries.
 pub(crate) fn is_recorded(disk: &impl Disk, dir: &Path) -> bool {
     disk.open(&dir.join(MARKER), OpenMode::Read).is_ok()
 }
@@ -103,7 +103,8 @@ pub(crate) fn marker_message(dir: &Path) -> String {
     )
 }
 
-/// `has_quorum` says whether the other members can remove this one. It is None if they were not asked.
+/// Returns the advice for the operator. `has_quorum` says whether the other members can form a quorum to remove this
+/// member, and is `None` if they were not queried.
 pub(crate) fn advice(member: u64, has_quorum: Option<bool>) -> String {
     let replace = format!(
         "replace the member: etcdctl member remove {member:x} --endpoints=MEMBER_URL, delete its data directory, \

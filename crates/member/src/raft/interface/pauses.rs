@@ -1,7 +1,7 @@
 //! Detects pauses of the process, such as SIGSTOP or a frozen virtual machine, from the gaps between raft's ticks.
 //!
-//! Requests that are read right after a pause may have waited in their sockets for all of it. Another thread can read
-//! them before the raft thread runs again, so an overdue tick counts as a pause too.
+//! Requests that are read right after a pause may have waited in their sockets for the entire pause. A network thread
+//! can read these requests before the raft thread runs again, so an overdue tick counts as a pause too.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ pub(crate) struct PauseDetector(Mutex<Ticks>);
 #[derive(Debug, Default)]
 struct Ticks {
     last: Option<Instant>,
-    /// Until then, the last pause counts as recent.
+    /// The time until which the last pause counts as recent.
     recent_until: Option<Instant>,
 }
 

@@ -2,15 +2,15 @@
 //! compactions.
 //!
 //! ```text
-//! --corrupt-check-time ──> hash, the others' hashes, read index, hash again ─┐
-//! gate CompactHashCheck ──> the hashes kept of compactions, the others' ─────┴──> verdict ──> alarm CORRUPT
-//! gate InitialCorruptCheck ──> hash, the others' hashes ──> they differ ──> no start
+//! --corrupt-check-time ──> local hash, peer hashes, read index, hash again ──┐
+//! gate CompactHashCheck ──> saved compaction hashes, peer hashes ────────────┴──> verdict ──> alarm CORRUPT
+//! gate InitialCorruptCheck ──> local hash, peer hashes ──> mismatch ──> startup fails
 //! ```
 //! Only the leader runs checks, except after an entry that an older etcd may have applied differently. A single member
 //! compares two of its own hashes taken at different times. A check reads every record, so checksums also reveal
-//! damaged bytes on disk. The member then stops, as it would at startup. Hashes are computed on dedicated threads, at
-//! low priority unless a peer is waiting for the result. This module never modifies the store directly: it raises an
-//! alarm through a raft entry.
+//! damaged bytes on disk. If it finds damage, the member stops, as it would at startup. Hashes are computed on
+//! dedicated threads, at low priority unless a peer is waiting for the result. This module never modifies the store
+//! directly: it raises an alarm through a raft entry.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,13 +35,14 @@ pub use peer_hashes::{
 };
 use verdict::{Comparison, LocalHashes};
 
-/// The pause before the second check of a disputed entry. It also limits how often clients can cause checks.
+/// Delay before the second check of a disputed entry, which is an entry that apply rejected but an older etcd may have
+/// applied. The delay also limits how often clients can trigger checks.
 const DISPUTE_RECHECK_DELAY: Duration = Duration::from_mins(1);
-/// How long the leader keeps polling peers that have started the latest compaction but have no hash for it. Each
-/// request makes them read their whole store. The leader tries again after the next compaction.
+/// How long the leader keeps polling peers that have started the latest compaction but have no hash for it. Polling is
+/// limited because each request makes a peer read its whole store. The leader resumes after the next compaction.
 const COMPACTION_HASH_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// How far the hashes of compactions have been compared.
+/// The progress of the comparison of compaction hashes.
 #[derive(Default)]
 struct CompactionProgress {
     /// The newest revision on which all members agreed. Older ones are not compared again.
@@ -92,7 +93,7 @@ pub async fn initial_check(state: &MemberState) -> Result<(), StartError> {
             member: own.clone(),
             reason: match missed {
                 CheckError::Temporary(reason) | CheckError::Unreadable(reason) => reason,
-                CheckError::Stopping => "the member ends".to_owned(),
+                CheckError::Stopping => "the member is stopping".to_owned(),
             },
         })?;
     let results = peer_hashes::fetch_all(state, first.revision).await;
@@ -141,7 +142,7 @@ pub async fn run_dispute_checks(member: Arc<MemberState>, mut stop: watch::Recei
         loop {
             member.repair.disputed.notified().await;
             member.lifecycle.published().await;
-            // The second check is for members that had not applied the entry at the first one.
+            // The second check covers members that had not yet applied the entry at the first check.
             for pause in [member.config.election_timeout, DISPUTE_RECHECK_DELAY] {
                 tokio::time::sleep(pause).await;
                 if member.members().len() == 1 || member.cluster().has_alarm(AlarmType::Corrupt) {
@@ -169,7 +170,7 @@ pub async fn run_dispute_checks(member: Arc<MemberState>, mut stop: watch::Recei
     }
 }
 
-/// Compares the hashes of compactions every `--compact-hash-check-time`, until the server ends.
+/// Compares the hashes of compactions every `--compact-hash-check-time`, until the server stops.
 pub async fn run_compact_hash_checks(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     if !member.config.has(Gate::CompactHashCheck) {
         return;
@@ -367,11 +368,12 @@ mod tests {
             }
         });
         let booted = member();
-        // Otherwise the flusher would count the pages, which would also detect the damage.
+        // Count the pages now. Otherwise the flusher would count them later, and would detect the damage before the
+        // check does.
         booted.state.store.count_pages().expect("a sound file");
         let mut bytes = disk.read(DB.as_ref()).expect("the store's file");
         for key in 0..40_u64 {
-            // More than the cache holds, so that some of them are read again.
+            // Damage more values than the cache holds, so that some of them must be read from the file again.
             let value = etched_sim::Rng::new(key).bytes(100);
             let at = bytes.windows(value.len()).position(|window| window == value);
             bytes[at.expect("its value") + 50] ^= 1;
@@ -381,7 +383,7 @@ mod tests {
             let (_stop, stopped) = watch::channel(false);
             run_periodic_checks(Arc::clone(&state), stopped).await;
             end.wait_for(|ended| *ended).await.expect("the raft thread says so");
-            // Another hash would race with the stop.
+            // Inspect the recorded damage, because computing another hash would race with the shutdown.
             let damage = state.store.storage.damage();
             assert!(damage.as_ref().is_some_and(|line| line.contains(DB)), "{damage:?}");
         });

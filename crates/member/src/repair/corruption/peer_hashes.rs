@@ -3,8 +3,8 @@
 //! ```text
 //! GET /members/hashkv {"revision":5} ──> {"header":{"revision":9},"hash":1,"compact_revision":3,"hash_revision":5}
 //! ```
-//! One member is asked after the other, at each of its URLs in turn. Each request has the usual timeout. A response
-//! about another revision counts as a failure.
+//! Peers are queried one at a time, and each peer's URLs are tried in order. Each request uses the normal request
+//! timeout. A response for a different revision counts as a failure.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -38,7 +38,7 @@ pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
 /// Why a peer's hash request failed. The message is sent as the response body.
 #[derive(Debug, thiserror::Error)]
 pub enum HashError {
-    #[error("the member ends")]
+    #[error("the member is stopping")]
     Stopping,
     #[error("{COMPACTED}")]
     Compacted,
@@ -89,11 +89,11 @@ impl HashResponse {
 pub(super) struct PeerHash {
     pub(super) hash: u32,
     pub(super) compact_revision: i64,
-    /// The current revision of its store.
+    /// The current revision of the peer's store.
     pub(super) current: i64,
 }
 
-/// Why a member gave no hash.
+/// The reason why a peer returned no hash.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum PeerHashError {
     #[error("etcdserver: {FUTURE}")]
@@ -245,7 +245,7 @@ pub async fn hash_with_permit(
     match spawn_with_permit(&state.lifecycle, permits, work).await {
         Ok(hashed) => hashed?.transpose(),
         Err(error) => {
-            tracing::error!(%error, "cannot make a hash");
+            tracing::error!(%error, "cannot compute a hash");
             None
         }
     }

@@ -1,8 +1,8 @@
-//! Decides from the hashes of all members which of them are corrupted.
+//! Uses the hashes of all members to decide which members are corrupt.
 //!
-//! A wrong accusation stops a healthy cluster from writing. So one rule is added to etcd's: this member compares its
-//! hash with another member's only if a key existed at their revision. Without keys, etcd computes different hashes on
-//! request and during a compaction, so healthy members can differ (see
+//! A false alarm blocks writes in a healthy cluster. etched therefore adds one rule to etcd's rules: it compares the
+//! local hash with a peer's hash only if a key existed at the hashed revision. Without keys, etcd computes different
+//! hashes on request and during a compaction, so healthy members can differ (see
 //! [`Reader::hash_now`](etched_mvcc::Reader::hash_now)).
 
 use std::collections::BTreeMap;
@@ -29,7 +29,8 @@ fn contradict(first: &KvHash, second: &KvHash) -> bool {
     same_history && first.hash != second.hash
 }
 
-/// The member for which a periodic check raises the alarm. If several are corrupt, it is the first one, as in etcd.
+/// Returns the member for which a periodic check raises the alarm. If several members are corrupt, returns the first,
+/// as etcd does.
 pub(super) fn find_corrupt_member(own: &LocalHashes, results: &[PeerResult]) -> Option<u64> {
     let mut accused = None;
     let LocalHashes { first, second, .. } = own;
@@ -146,7 +147,8 @@ pub(super) enum Comparison {
         /// hash or have lost it.
         has_begun: bool,
     },
-    /// The ids of the corrupted members. The only id is 0, for the whole cluster, if no majority agrees.
+    /// The ids of the corrupt members. If no hash has a majority, the list contains only the id 0, which stands for the
+    /// whole cluster.
     Corrupt(Vec<u64>),
 }
 

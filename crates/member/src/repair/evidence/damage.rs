@@ -45,7 +45,7 @@ impl DamageKind {
     }
 }
 
-/// Why a member cannot run with its data. Only damaged data are replaced.
+/// The reason why a member cannot run with its data. Data is replaced automatically only if it is damaged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DataFault {
     #[error("{}", .0.reason)]
@@ -62,7 +62,7 @@ pub enum DataFault {
         /// The peer URLs of the members that were queried.
         others: Vec<Vec<String>>,
     },
-    /// A quorum has different data, and there is no evidence of which side is right.
+    /// A quorum has different data, and there is no evidence of whether the quorum or the local member is right.
     #[error("{0}")]
     Outvoted(String),
     #[error("the disk is full, and the other members have the space to go on without this one")]
@@ -120,7 +120,7 @@ impl Damage {
             | StartError::StoreBehindLog { .. } => DamageKind::Store,
             _ => return None,
         };
-        // If the WAL is lost as well as the store, nothing of the member can be kept.
+        // If the WAL is lost as well as the store, the whole member must be replaced.
         let kind =
             if etched_wal::exists(disk, &paths.wal).ok()? { kind } else { DamageKind::Member };
         Some(Self { kind, reason: error.to_string() })

@@ -39,7 +39,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of repairs to remember. The oldest are dropped.
 const PAST_REPAIRS_MAX: usize = 1000;
 
-/// The cluster, as a member last knew it.
+/// The contents of the `peers` file: the cluster as this member last saw it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct PeersFile {
     pub cluster_id: u64,
@@ -93,7 +93,8 @@ impl<D: Disk> RepairFiles<D> {
     }
 
     pub fn damage(&self) -> Option<Damage> {
-        // Treat an unreadable marker as divergence, for which only a donor with a quorum is accepted.
+        // Treat an unreadable marker as divergence. That is the strictest choice, because the store is then copied only
+        // from a peer that has a quorum.
         self.read_marker(DAMAGE, |reason| Damage { kind: DamageKind::Divergence, reason })
     }
 
@@ -216,7 +217,7 @@ impl<D: Disk> RepairFiles<D> {
         directories.filter_map(|directory| Some((directory, self.disk.list(directory).ok()?)))
     }
 
-    /// The files that were set aside, each with the number of its repair, and the highest of these numbers.
+    /// Returns the quarantined files, each with the number of its repair, and the highest repair number.
     fn quarantined_files(&self) -> (Vec<(PathBuf, u64)>, u64) {
         let mut files = Vec::new();
         for (directory, names) in self.directories() {

@@ -1,7 +1,7 @@
 //! Cuts off a connected peer once its raft log turns out to have forked from the local one.
 //!
 //! A fork becomes visible only with the first request of the new history. A peer on the old history can connect just
-//! before that.
+//! before that request is applied.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +21,7 @@ pub(crate) struct Forks {
 impl Forks {
     /// Called when a peer connects. etcd peers send no history.
     pub(crate) fn on_connected(&self, member_id: u64, mut history: LogHistory, own: &LogHistory) {
-        // These two fields go stale quickly, so they are not kept.
+        // Clear these two fields, because they go stale quickly.
         history.restored = None;
         history.served = Vec::new();
         self.peers.lock().insert(member_id, (history, false));

@@ -16,7 +16,8 @@ pub(crate) const EMPTY_ORIGIN: i64 = 1;
 /// The `origin` of a cluster that was created before any of its members recorded a history.
 pub(crate) const UNRECORDED_ORIGIN: i64 = 0;
 
-/// The maximum number of terms. Beyond it, the two oldest and the newest terms are kept.
+/// Maximum number of terms in a history. When it is exceeded, the two oldest terms are kept, along with as many of the
+/// newest terms as fit.
 const TERMS_MAX: usize = 24;
 
 /// What a member knows about the committed entries of its cluster.
@@ -29,7 +30,7 @@ pub struct LogHistory {
     pub restored: Option<u64>,
     /// The members that have served clients.
     pub served: Vec<u64>,
-    /// In ascending order.
+    /// The known terms, in ascending order.
     terms: Vec<Term>,
 }
 
@@ -39,7 +40,7 @@ struct Term {
     term: u64,
     first: u64,
     last: u64,
-    /// The index and the checksum of the earliest request that is known.
+    /// The index and checksum of the earliest known request in this term.
     request: Option<(u64, u32)>,
 }
 
@@ -62,7 +63,7 @@ impl LogHistory {
             || self.terms.iter().any(|own| other.terms.iter().any(|other| own.contradicts(other)))
     }
 
-    /// The index and the term of the last entry that is known.
+    /// Returns the index and term of the last known entry.
     pub fn last(&self) -> (u64, u64) {
         self.terms.last().map_or((0, 0), |term| (term.last, term.term))
     }

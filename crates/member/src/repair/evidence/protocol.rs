@@ -27,7 +27,7 @@ pub const STORE: &str = "/etched/store";
 pub const MARK: &str = "x-etched-mark";
 /// Takes a [`JoinRequest`], and returns [`Joined`].
 pub const JOIN: &str = "/etched/join";
-/// Takes a [`Caller`], and promotes it.
+/// Takes a [`Caller`], and promotes that member to a voter.
 pub const PROMOTE: &str = "/etched/promote";
 /// Takes a [`RollingRequest`], and returns a [`RollingHash`].
 pub const ROLLING_HASH: &str = "/etched/rolling-hash";
@@ -151,7 +151,7 @@ pub struct JoinRequest {
     /// See [`Standby::nonce`].
     pub nonce: u64,
     pub ticket: Option<Ticket>,
-    /// Shows that the sender knows the secret for joining.
+    /// Proof that the sender knows the join secret.
     pub proof: Vec<u8>,
     /// Whether the sender has a WAL, albeit an unusable one. That rules out a wrong mount as the cause.
     pub has_log: bool,
@@ -166,7 +166,8 @@ pub struct Joined {
     pub members: Vec<Member>,
 }
 
-/// Asks for the hashes of the entries after `from`, up to `to`. The sender has applied them.
+/// A request for the hashes of the entries after index `from`, up to and including `to`. The sender has applied these
+/// entries.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RollingRequest {
     pub history: Option<LogHistory>,
@@ -194,7 +195,7 @@ pub struct StoreHashRequest {
     pub revision: i64,
 }
 
-/// etcd's HashKV.
+/// The hash of a whole store, as computed by etcd's HashKV.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct StoreHash {
     pub hash: u32,
@@ -244,7 +245,7 @@ pub async fn call<T: DeserializeOwned>(
 ) -> Result<T, CallError> {
     let failed = |error: &dyn std::fmt::Display| CallError::Failed(error.to_string());
     let mut request = PeerRequest::post(path, serde_json::to_vec(body).map_err(|e| failed(&e))?);
-    // This request is sent twice a second, so its connection is reused.
+    // Rolling hash requests are sent about twice a second. Marking them as idempotent lets them reuse a connection.
     request.idempotent = path == ROLLING_HASH;
     let mut last = failed(&"it has no peer URL");
     for url in urls {

@@ -59,7 +59,7 @@ pub enum Refusal {
     )]
     ReplacedTooOften(u64),
     #[error(
-        "too many members have started without their logs within a day. Check --data-dir, --wal-dir and the mounts. If the \
+        "too many members have started without their WALs within a day. Check --data-dir, --wal-dir and the mounts. If the \
          data are really lost, run etcdctl member remove {0:x} --endpoints=MEMBER_URL and etcdctl member add NAME \
          --peer-urls PEER_URL --endpoints=MEMBER_URL, or set the gate AlwaysJoin"
     )]

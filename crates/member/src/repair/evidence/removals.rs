@@ -55,7 +55,7 @@ impl Removals {
         self.0.iter().any(|removal| removal.member_id == member_id && removal.replaced.is_some())
     }
 
-    /// Whether the last member at these URLs was removed only to be added again.
+    /// Returns whether the last member at these URLs was removed automatically, so that it could rejoin.
     pub(crate) fn expects_rejoin(&self, urls: &[String]) -> bool {
         self.0
             .iter()

@@ -26,7 +26,7 @@ const UNDER_REPAIR_TTL: Duration = Duration::from_secs(30);
 /// The state that a running member keeps to repair itself and its peers.
 #[derive(Debug)]
 pub struct RepairState {
-    /// Set when a comparison with the others stops this member.
+    /// The fault that stopped this member after a comparison with its peers.
     pub(crate) fault: OnceLock<DataFault>,
     pub past_repairs: Vec<PastRepair>,
     /// Distinguishes this run of the member from other runs.
@@ -41,9 +41,9 @@ pub struct RepairState {
     pub(crate) promotes_itself: AtomicBool,
     /// Notified when the history or the list of removals changes.
     pub(crate) changed: Notify,
-    /// Woken when a member that keeps a history connects.
+    /// Notified when a peer that sends a log history connects.
     pub(crate) peer_connected: Notify,
-    /// Woken when apply has refused an entry that a member of an older etcd may have applied.
+    /// Notified when apply rejects an entry that an older etcd member may have applied.
     pub(crate) disputed: Notify,
     /// Processes with a different history that are not members of this cluster.
     pub(crate) unknown_peers: UnknownPeers,
@@ -54,16 +54,16 @@ pub struct RepairState {
     pub(crate) join_permit: Semaphore,
     /// When each other member was last known to be under repair.
     under_repair: Mutex<BTreeMap<u64, Instant>>,
-    /// When each other member last said that it waits in standby, and why.
+    /// For each peer in standby: the time of its last report, and the reason why it is waiting.
     waiting: Mutex<BTreeMap<u64, (Instant, &'static str)>>,
     /// Allows only one store transfer at a time.
     pub(crate) send_permit: Arc<Semaphore>,
-    /// One hash of the whole store at a time.
+    /// Allows only one hash of the whole store to be computed at a time.
     pub(crate) hash_permit: Arc<Semaphore>,
 }
 
 impl RepairState {
-    /// The history in `saved` must be valid for the member's WAL.
+    /// Creates the repair state. The history in `saved` must be valid for the member's WAL.
     pub(crate) fn new(
         saved: PeersFile,
         past_repairs: Vec<PastRepair>,

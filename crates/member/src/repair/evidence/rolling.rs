@@ -1,9 +1,10 @@
-//! Keeps a hash of what each entry has changed, so that members can compare any range of entries.
+//! Keeps a hash of the changes made by each entry, so that members can compare any range of entries.
 //!
-//! The hash of a range is the difference of two sums. So members need not have begun at the same index, and nothing is
-//! stored. Each entry also has a hash of the revision, the leases and the users after it.
+//! The hash of a range is the difference between two running sums. Members therefore do not have to start hashing at
+//! the same index, and nothing is persisted. Each entry also has a state hash, which covers the revision, the leases
+//! and the users after that entry.
 //!
-//! Each hash is a pair: with the set of leases, and without it.
+//! Each hash has two variants: one includes the set of leases, and the other excludes it.
 
 use std::collections::VecDeque;
 

@@ -76,8 +76,9 @@ impl Survey {
         apart.map(|view| view.peer_urls().join(",")).collect()
     }
 
-    /// Returns whether a cluster with a different history is active and expects a member at `urls`. Peers that run etcd
-    /// or the previous release count even without a leader, because they would mix the two histories.
+    /// Returns whether a cluster with a different history is active and expects a member at `urls`. A peer that runs
+    /// etcd or the previous etched release counts as active even without a leader, because it would mix the two
+    /// histories.
     pub(crate) fn has_active_fork(
         &self,
         own: Caller,
@@ -121,8 +122,9 @@ impl Survey {
         })
     }
 
-    /// Whether the cluster can continue without the member whose disk is full: it is a learner, or the running voters
-    /// with enough space are a quorum. etcd does not report its space, and is assumed to have enough.
+    /// Returns whether the cluster can continue without the member whose disk is full. That is the case if the member
+    /// is a learner, or if the running voters with enough space form a quorum. etcd peers do not report their free
+    /// space, and are assumed to have enough.
     pub(crate) fn can_spare(&self, FullDisk { own, members, .. }: &FullDisk) -> bool {
         let counts = |(urls, status): &&(Vec<String>, Result<Status, CallError>)| {
             matches!(status, Ok(Status::Running(view)) if view.cluster_id == own.cluster_id && !view.has_little_space)
@@ -184,7 +186,7 @@ impl Survey {
 }
 
 impl ClusterView {
-    /// The peer URLs that the cluster has for this member.
+    /// Returns the peer URLs of the responding member, according to its own member list.
     pub(crate) fn peer_urls(&self) -> &[String] {
         let own = self.members.iter().find(|member| member.id == self.member_id);
         own.map_or(&[], |member| &member.peer_urls)
@@ -207,8 +209,8 @@ pub(crate) fn find_by_urls<'m>(members: &'m [Member], urls: &[String]) -> Option
 
 /// Rejects a status from a process that is reachable at `urls` but does not own them.
 ///
-/// Survey requests name no recipient, because they must also reach an owner with a new id, a different cluster or a
-/// different history.
+/// Survey requests do not specify a recipient, because they must reach the owner of the URLs even if it has a new id, a
+/// different cluster or a different history.
 fn check_owner(
     status: Status,
     urls: &[String],
@@ -218,7 +220,7 @@ fn check_owner(
         Status::Running(view) => match find_by_urls(&view.members, urls) {
             // etcd does not report its id, and a member that has just joined does not list itself.
             Some(listed) => listed.id == view.member_id || view.peer_urls().is_empty(),
-            // The cluster may know the member under another name by now.
+            // The cluster may list the member under a different URL by now.
             None => cluster_id.is_none_or(|id| id == view.cluster_id),
         },
         Status::Standby(Standby { peer_urls, .. }) => {
@@ -245,5 +247,6 @@ async fn fetch_etcd_view(
             ..ClusterView::default()
         })
     });
-    view.map(Status::Running).ok_or_else(|| CallError::Failed("it names no members".to_owned()))
+    view.map(Status::Running)
+        .ok_or_else(|| CallError::Failed("it returned no member list".to_owned()))
 }

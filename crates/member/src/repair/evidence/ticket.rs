@@ -1,7 +1,7 @@
 //! Proves that a request comes from the process at a peer URL, and that this process knows the join secret.
 //!
 //! ```text
-//! sender ── request with a random ticket ──> helper ── asks the sender's peer URL for its status ──> the ticket's digest
+//! sender ── request with a random ticket ──> receiver ── status request to the sender's peer URL ──> ticket digest
 //! ```
 //! The digest is public, but the ticket cannot be derived from it. The digest covers the URLs that the ticket was sent
 //! to, so the receiver cannot replay the ticket to another member.

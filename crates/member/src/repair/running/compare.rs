@@ -1,8 +1,8 @@
-//! Compares the local data with those of the etched peers. This module both sends and handles the requests.
+//! Compares the local data with the data of the etched peers. This module both sends and handles the requests.
 //!
 //! ```text
-//! twice a second: the rolling hash of the new entries ─┬─> verdict
-//! once for each member that it meets: HashKV ──────────┘
+//! every 400 ms: the rolling hash of the new entries ───┬─> verdict
+//! once for each newly seen peer: HashKV ───────────────┘
 //! ```
 //! Each member judges only itself, so a member with wrong data cannot stop a healthy one.
 
@@ -36,13 +36,14 @@ use crate::state::member::MemberState;
 
 /// The pause before a comparison is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
-/// How long a lagging member waits to catch up before it responds. It checks ten times.
+/// How long a lagging member waits to catch up before it responds. It polls ten times during this period.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(200);
-/// The number of attempts at an inconclusive comparison. If members still differ after them, the alarm is raised.
+/// Maximum number of attempts for an inconclusive comparison. If members still differ after the last attempt, the
+/// CORRUPT alarm is raised.
 const ATTEMPTS: u32 = 8;
 /// How long to wait before retrying a peer that does not support these requests. It may have been upgraded by then.
 const UNSUPPORTED_TTL: Duration = Duration::from_secs(30);
-/// The hash of a large store takes minutes on a busy machine.
+/// Timeout for a store hash request. Hashing a large store takes minutes on a busy machine.
 const STORE_HASH_TIMEOUT: Duration = Duration::from_mins(30);
 
 /// Handles a peer's request for the hash of a range of entries.
@@ -93,7 +94,7 @@ async fn hash_in_background<T: Send + 'static>(
         .ok_or(Error::Stopped.into())
 }
 
-/// Compares until the member stops.
+/// Runs the comparisons until the member stops.
 pub(crate) async fn run(member: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
     if !member.config.has(Gate::SelfRepair) {
         return;
@@ -115,7 +116,7 @@ pub(crate) async fn run(member: Arc<MemberState>, mut stop: watch::Receiver<bool
 /// The state shared by the entry comparisons and the store comparisons.
 struct Comparison {
     member: Arc<MemberState>,
-    /// Whether this process joined without data. If so, it has nothing that its peers lack.
+    /// Whether this process joined the cluster without data. If so, it has no data that its peers lack.
     has_joined: bool,
     /// The peers that have responded since startup.
     seen_peers: watch::Sender<BTreeSet<u64>>,
@@ -139,7 +140,7 @@ impl Comparison {
             };
             let is_due = to > from || !member.cluster().members.keys().all(is_known);
             let mut attempt = 1;
-            // The range stays the same until the others have reached it.
+            // Retry the same range until the peers have applied it.
             while is_due && !self.compare_range((from, to), attempt, &mut unsupported).await {
                 attempt += 1;
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -149,7 +150,7 @@ impl Comparison {
         }
     }
 
-    /// Returns whether the comparison of this range is over.
+    /// Compares the hashes of a range of entries with the peers. Returns false if the comparison must be retried.
     async fn compare_range(
         &self,
         (from, to): (u64, u64),
@@ -178,7 +179,8 @@ impl Comparison {
                     if is_published && hashed.hash.state.is_some() {
                         member.repair.applied.lock().insert(id, to);
                     }
-                    // Stores that were never written are equal. A member that has restarted must agree once more.
+                    // Stores that were never written are trivially equal. A peer that has restarted counts as agreeing
+                    // again only once its hashes match.
                     let was_equal =
                         own.state == Some(EMPTY_STATE) || self.agreed.borrow().contains_key(&id);
                     if was_equal && own.state.is_some() && agree(&own, &hashed.hash) {
@@ -217,7 +219,7 @@ impl Comparison {
         }
     }
 
-    /// Returns whether the comparison is over.
+    /// Compares the hash of the whole store with the peers in `met`. Returns false if the comparison must be retried.
     async fn compare_store(&self, met: &BTreeSet<u64>, attempt: u32) -> bool {
         let state = &self.member;
         let own = hash_in_background(state, |member, should_continue| {

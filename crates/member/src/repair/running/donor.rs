@@ -28,7 +28,7 @@ pub struct StoreStream {
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,
 }
 
-/// Begins to send the store, if the request comes from the process at a member's peer URL.
+/// Starts sending the store, after verifying that the request comes from the process at a member's peer URL.
 pub(super) async fn send(
     state: &Arc<MemberState>,
     request: StoreRequest,
@@ -50,7 +50,8 @@ pub(super) async fn send(
     let permit =
         Arc::clone(&state.repair.send_permit).try_acquire_owned().map_err(|_| Refusal::Busy)?;
     if request.ticket.is_none() {
-        // The previous release has no history, and needs a store that is not behind its log.
+        // A request without a ticket comes from the previous etched release. That release has no log history, and needs
+        // a store that is not behind its WAL.
         state.wait_for_linearizable_read().await.map_err(Refusal::NoQuorum)?;
     }
     check_no_corrupt_alarm(state)?;

@@ -1,8 +1,8 @@
 //! Keeps one member's full disk from blocking writes in the whole cluster.
 //!
 //! ```text
-//! the disk is full ──> are the others a quorum with space? ─┬─ no ──> alarm NOSPACE; ask again later
-//!                                                           └─ yes ─> no alarm; standby, unless space gets free soon
+//! disk full ──> do the peers with space form a quorum? ─────┬─ no ──> raise NOSPACE; check again later
+//!                                                           └─ yes ─> no alarm; standby, unless space is freed soon
 //! ```
 //! etcd exits on a full disk, and its cluster keeps working. Raising the alarm is better only if the cluster could not
 //! continue without this member.
@@ -43,7 +43,7 @@ pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
             let found = FullDisk { own: member.as_caller(), members, free_bytes };
             let is_spared = survey.can_spare(&found);
             if !is_spared && disk.defers_alarm.load(Ordering::Acquire) {
-                // The member may restart before it can apply its alarm.
+                // Write the marker now, because the member may restart before it has applied its alarm.
                 alarm::set_own_marker(&member.lifecycle.threads, &files.paths, true).await;
             }
             disk.defers_alarm.store(is_spared, Ordering::Release);
@@ -63,8 +63,8 @@ pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
     }
 }
 
-/// Disarms this member's NOSPACE alarm, which it may not see itself while it accepts no entries. Returns false if the
-/// next survey has to confirm that the alarm is gone.
+/// Disarms this member's NOSPACE alarm. The member may be unaware of the alarm, because it accepts no entries while its
+/// disk is full. Returns false if the next survey has to confirm that the alarm is gone.
 async fn disarm_own_alarm(member: &MemberState, survey: &Survey) -> bool {
     if !member.config.has(Gate::AutoDisarm) {
         return true;

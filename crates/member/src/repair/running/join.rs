@@ -1,7 +1,7 @@
 //! Admits a process without a usable WAL as a learner with a new id.
 //!
 //! ```text
-//! joiner ── POST join ──> helper: same cluster? ──> does the joiner listen at its URLs? ──> quorum? ──> earlier removals?
+//! joiner ── POST join ──> helper: same cluster? ──> joiner owns its URLs? ──> quorum? ──> earlier removals?
 //!                                 ──> remove the member that had these URLs ──> add a learner
 //! ```
 //! These are ordinary membership changes, which etcd understands. A member is removed only on behalf of the process
@@ -74,8 +74,8 @@ async fn check_sender(
     if secret.is_some_and(|secret| !secret.accepts(&request.peer_urls, &request.proof)) {
         return Err(Refusal::OtherSecret);
     }
-    // A member added by an operator has no token, so its ids are accepted instead. Ids are not secret, so this applies
-    // only at peer URLs that the cluster knows.
+    // A member added by an operator does not know the cluster token, so its former cluster id and member id are
+    // accepted instead. Ids are not secret, so this exception applies only to peer URLs that the cluster knows.
     let is_listed = survey::find_by_urls(&member.members(), urls).is_some();
     let is_known = is_listed || member.repair.removals.lock().expects_rejoin(urls);
     match request.former {

@@ -6,8 +6,8 @@
 //! intact data that differs ──> history, verdict ──> the member stops, and changes no file
 //! ```
 //! Damage is found by a failed startup, a failed read or a hash comparison. Data is replaced only if it is missing or
-//! proven bad. A member does not run during its repair, so it neither votes nor serves requests. That side of a repair
-//! is in [`standby`](crate::repair::standby).
+//! proven bad. A member does not run during its repair, so it neither votes nor serves requests. The code that runs on
+//! the member being repaired is in [`standby`](crate::repair::standby).
 
 pub(crate) mod compare;
 pub mod donor;

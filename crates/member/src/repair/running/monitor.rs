@@ -73,7 +73,7 @@ async fn maintain_peers_file<D: Disk>(member: &MemberState, files: &RepairFiles<
             let (done, written) = oneshot::channel();
             saved = Some(peers.clone());
             writing = Some(written);
-            // Without the file, a repair asks the members of `--initial-cluster`.
+            // A failed write is ignored. Without the file, a repair queries the members in `--initial-cluster`.
             let _ = member
                 .lifecycle
                 .threads
@@ -97,14 +97,15 @@ fn current_peers(member: &MemberState) -> PeersFile {
     }
 }
 
-/// Compares histories with the peers while this member has no leader or is not published, and with unknown callers.
+/// Compares the local history with the peers' histories while this member has no leader or is not published. Also
+/// compares it with the histories of unknown processes that have contacted this member.
 async fn watch_histories(member: &MemberState) {
     let config = &member.config;
     let mut reported = Vec::new();
     while config.has(Gate::SelfRepair) {
         let mut others = member.repair.unknown_peers.take();
-        // A member that started empty may have lost its volume and formed a second cluster. A restored member is meant
-        // to keep running.
+        // Unknown processes matter only to a member that started with an empty store, because it may have lost its
+        // volume and formed a second cluster. A restored member is meant to keep running.
         if member.repair.history.lock().origin != Some(EMPTY_ORIGIN) {
             others.clear();
         }
@@ -117,8 +118,8 @@ async fn watch_histories(member: &MemberState) {
         }
         let before = member.history();
         let survey = survey_peers(member, &others).await;
-        // Checks the history from both before and after the survey, because a restored member can get its first entry
-        // at any moment.
+        // Check the local history from both before and after the survey, because a restored member can receive its
+        // first entry at any moment.
         let own = member.as_caller();
         let history = member.history();
         let urls = member.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
@@ -148,7 +149,7 @@ async fn learn_origin(member: &MemberState) {
     member.lifecycle.published().await;
     let mut pause = INTERVAL;
     while learn_from_peers(member).await.is_err() || member.history().origin.is_none() {
-        // A member that connects may just have been upgraded.
+        // Retry early when a peer connects, because it may just have been upgraded.
         let _ = timeout(pause, member.repair.peer_connected.notified()).await;
         sleep(INTERVAL).await;
         pause = LEARN_BACKOFF_MAX.min(2 * pause);

@@ -2,7 +2,7 @@
 //! handles that request.
 //!
 //! ```text
-//! learner ── POST promote ──> voter: has the process at the learner's URL that gate? ──> leader
+//! learner ── POST promote ──> voter: does the process at the learner's URL have AutoJoin enabled? ──> leader
 //! ```
 
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::state::background::wait_unless_stopped;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
-/// The first pause between two attempts of a learner to be promoted.
+/// Initial backoff between a learner's promotion requests.
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 
 /// Promotes a learner on behalf of a client with this token. Tools retry the call until it succeeds, so it also

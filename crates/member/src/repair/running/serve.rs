@@ -1,4 +1,5 @@
-//! Answers the requests of [`protocol`](crate::repair::evidence::protocol) for a running member. `SECURITY.md` says who may send each.
+//! Handles the requests of [`protocol`](crate::repair::evidence::protocol) on a running member. `SECURITY.md` specifies
+//! who may send each request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,9 +21,9 @@ use crate::repair::evidence::survey;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
-/// A member reports low space if the flusher's capacity is below this, which corresponds to 128 MiB of free disk space.
-/// With less space, etcd soon exits. When one member is full, peers with volumes of the same size are expected to be
-/// below this.
+/// A member reports low space if the flusher's capacity is below this threshold, which corresponds to 128 MiB of free
+/// disk space. With less space, etcd soon exits. When one member's disk is full, peers with volumes of the same size
+/// are expected to be below the threshold too.
 const LOW_SPACE_CAPACITY_BYTES: usize = 16 << 20;
 
 /// The body of a successful response.

@@ -1,7 +1,7 @@
 //! Replaces a member's store with a copy from a peer. The member keeps its id and its WAL.
 //!
 //! ```text
-//! donor: ticket is right ──> commit ──> rows at index S ──> new store ──> does the log have entry S? ──> rename
+//! donor: ticket is valid ──> commit ──> rows at index S ──> new store ──> does the WAL have entry S? ──> rename
 //!                                                                          └─ no: a snapshot mark at S ─┘
 //! ```
 //! Raft requires the member to remember its term, its vote and its log entries. All of them are kept, except entries
@@ -31,7 +31,7 @@ use crate::state::config::Config;
 pub struct LocalLog {
     pub caller: Caller,
     hard_state: HardState,
-    /// The newest mark, and the index and term of each entry after it.
+    /// The newest snapshot mark. `entries` holds the index and term of each entry after the mark.
     mark: SnapshotMark,
     entries: Vec<(u64, u64)>,
 }
@@ -76,8 +76,8 @@ impl LocalLog {
     pub(crate) fn history(&self, mut saved: LogHistory) -> LogHistory {
         let committed = self.entries.iter().rfind(|(index, _)| *index <= self.hard_state.commit);
         let (index, term) = committed.copied().unwrap_or((self.mark.index, self.mark.term));
-        // A member that stopped before its first election also has a snapshot mark. Its saved origin distinguishes it
-        // from a restored member.
+        // A member that stopped before its first election has a snapshot mark, just like a restored member. The saved
+        // origin distinguishes the two cases.
         let was_empty = saved.origin == Some(EMPTY_ORIGIN);
         saved.truncate(index, term);
         let is_restored = self.mark.index > 0 && self.last().1 <= FIRST_TERM && !was_empty;

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct HashVote {
     pub(super) member_id: u64,
     pub(super) hash: u32,
-    /// Whether the whole stores of both processes have matched since they started, or the local process got all its
-    /// data from its peers.
+    /// Whether the whole stores of the local process and the voting process have matched at some point since both
+    /// started. Also true if the local process received all its data from its peers.
     pub(super) has_agreed: bool,
 }
 

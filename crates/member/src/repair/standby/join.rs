@@ -13,8 +13,8 @@ use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::state::clock;
 use crate::state::gate::Gate;
 
-/// Before it forms a cluster, a member listens for this many election timeouts. Peers that already know it connect
-/// within that time.
+/// A member listens for this many election timeouts before it forms a new cluster. Peers that already list it as a
+/// member connect within that time.
 const LISTEN_TIMEOUTS: u32 = 2;
 
 /// Runs one standby step for a member without a usable WAL. `damage` is `None` if the member has no data.
@@ -36,8 +36,8 @@ pub(super) async fn step<D: Disk>(
             let may_start = has_listened || survey.views().next().is_some();
             return Ok(if may_start { Step::Start } else { Step::wait_for_peers(has, None) });
         }
-        // Startup performs the same checks as without the `AutoJoin` gate. It queries only the members named in the
-        // flags.
+        // Fall back to a normal startup, which performs the same checks as without the `AutoJoin` gate. Those checks
+        // query only the members listed in the flags.
         (None, _) if is_hopeless && config.initial_cluster.len() > 1 => {
             tracing::warn!("this member has the gate AutoJoin, but the running ones do not");
             return first_start::refuse_if_peers_restored(config, survey).map(|()| Step::Start);
@@ -51,7 +51,7 @@ pub(super) async fn step<D: Disk>(
     let Some(helper) = helpers.min_by_key(|view| (!view.is_leader, view.member_id)) else {
         return Ok(Step::wait_for_peers(has, None));
     };
-    // The local store may be the last copy of this member's history.
+    // Wait if the histories conflict, because the local store may be the last copy of this member's history.
     if damage.is_some()
         && round.saved.as_ref().is_some_and(|saved| helper.contradicts(&saved.history))
     {

@@ -2,9 +2,9 @@
 //! or an operator.
 //!
 //! ```text
-//! files, finding ──> survey ─┬─ a damaged store ──> store: take that of another member ─────┬─> start
-//!                      ^     ├─ no usable log ────> join: form a cluster, or get an id ─────┤     │ fails with damage
-//!                      │     └─ sound data ───────> sound: is it of the cluster that runs? ─┘     │
+//! files, fault ────> survey ─┬─ a damaged store ──> store: copy the store of a peer ────────┬─> start
+//!                      ^     ├─ no usable WAL ────> join: form a cluster, or get an id ─────┤     │ fails with damage
+//!                      │     └─ intact data ──────> sound: from the running cluster? ───────┘     │
 //!                      └────────────────────────────── wait ──────────────────────────────────────┘
 //! ```
 //! Each round re-evaluates the current files and peer responses, so the member proceeds once the reason for waiting is
@@ -49,7 +49,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time that a member with intact data waits for unresponsive peers.
 const CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// Initial delay before a damaged member that gets no help rechecks its files. It doubles up to `RECHECK_BACKOFF_MAX`.
+/// Initial delay before a damaged member that no peer is repairing checks its files again. The delay doubles up to
+/// `RECHECK_BACKOFF_MAX`.
 const RECHECK_BACKOFF_MIN: Duration = Duration::from_secs(5);
 const RECHECK_BACKOFF_MAX: Duration = Duration::from_mins(5);
 /// Maximum number of repairs per start. Repairing the store may reveal that the WAL is damaged too.
@@ -63,7 +64,8 @@ pub struct StartContext {
     pub survey: Survey,
 }
 
-/// One start of a member. The caller repeats [`Self::prepare`] and the start itself, until [`Self::on_failure`] gives up.
+/// The state of one startup. The caller alternates between [`Self::prepare`] and an attempt to start the member, until
+/// an attempt succeeds or [`Self::on_failure`] gives up.
 pub struct Start<'s, D> {
     config: &'s Config,
     secret: Option<&'s JoinSecret>,
@@ -89,7 +91,7 @@ impl<'s, D: Disk> Start<'s, D> {
         has_panicked: bool,
     ) -> Result<Self, StartError> {
         let files = RepairFiles::new(disk, config);
-        // Record the fault. Otherwise a later start would serve these data until its first comparison.
+        // Persist the fault. Otherwise a later start would serve the faulty data until its first hash comparison.
         let noted = match &finding {
             Some(DataFault::Damage(damage)) if damage.kind == DamageKind::Divergence => {
                 files.set_damage(damage)
@@ -105,7 +107,7 @@ impl<'s, D: Disk> Start<'s, D> {
             config.force_new_cluster || damage.kind == DamageKind::Store && !has_panicked
         };
         if recorded.take_if(is_unproven).is_some() {
-            // The fault may have been transient. If not, the start finds it again.
+            // The fault may have been transient. If it was not, startup detects it again.
             files.verify_at_next_start();
             files.clear_damage().map_err(io("remove the record of damage"))?;
         }
@@ -238,8 +240,8 @@ pub fn can_enter_standby<D: Disk>(
             || has_peers(config, files))
 }
 
-/// Returns whether a member that just learned of its removal was replaced while its volume was missing. Such a member
-/// rejoins.
+/// Called when the member has just learned of its removal. Returns whether it was replaced automatically while its
+/// volume was missing, in which case it rejoins the cluster.
 pub(crate) async fn was_replaced(member: &MemberState) -> bool {
     let own = member.cluster().members.get(&member.member_id).map(|own| own.peer_urls.clone());
     let Some(urls) = own.filter(|_| member.config.has(Gate::AutoJoin)) else { return false };

@@ -40,7 +40,7 @@ pub trait StandbyHost {
     /// Fails if a port cannot be opened.
     fn listen(&self, pages: Arc<StandbyEndpoints>) -> Result<(), StartError>;
 
-    /// Whether to stop waiting for the others.
+    /// Returns whether to stop waiting for the peers.
     fn should_stop(&self) -> bool;
 
     /// The function that opens a store's file.
@@ -48,7 +48,7 @@ pub trait StandbyHost {
         &self,
     ) -> impl Fn(&Path, Options) -> etched_storage::Result<OpenedFile> + Send + 'static;
 
-    /// Runs work that waits for the disk on another thread.
+    /// Runs `work`, which may block on the disk, on another thread.
     fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -92,7 +92,7 @@ impl Step {
         })
     }
 
-    /// Waits because the others have another history.
+    /// Waits because the peers have a different log history.
     pub(super) fn wait_on_fork(config: &Config, survey: &Survey, has: &str) -> Self {
         let why = DataFault::OtherHistory { history: LogHistory::default(), others: Vec::new() }
             .to_string();
@@ -128,7 +128,7 @@ pub(super) struct StandbyState<'r, D, M> {
     pub(super) began: Instant,
     /// The donors whose store transfer failed, with one entry per failure.
     pub(super) failed_donors: Vec<u64>,
-    /// The last index of a donor's store from which the local WAL could not continue.
+    /// The most recently seen index of a donor's store from which the local WAL could not continue.
     pub(super) unusable_index: Option<u64>,
     /// Whether any peer has reported that the member at the local URLs has served clients.
     pub(super) has_served: bool,
@@ -154,7 +154,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
             }
         }
         let mut others = survey::remote_peer_urls(config, saved.as_ref());
-        // The status is public, so omit the reason, which may contain a key.
+        // The status is public, so omit the detailed reason for the damage, which may contain a key.
         let damage = match &finding {
             Some(DataFault::Damage(damage)) => {
                 tracing::error!(
@@ -229,8 +229,8 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
         [self.peer_urls.clone(), callers].concat()
     }
 
-    /// Drops the responses of callers whose cluster has no member at the local URLs. The remaining callers are included
-    /// in later surveys.
+    /// Filters the responses of the unknown processes that contacted this member, keeping only those whose cluster has
+    /// a member at the local URLs. The remaining processes are included in later surveys.
     pub(super) fn keep_callers(&mut self, mut survey: Survey) -> Survey {
         for (urls, status) in survey.0.split_off(self.peer_urls.len()) {
             if let Ok(Status::Running(view)) = &status
@@ -257,7 +257,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
                 _ => log.history(saved.map(|saved| saved.history.clone()).unwrap_or_default()),
             };
             if history.restored.is_some() && matches!(self.finding, Some(DataFault::Damage(_))) {
-                // The store can no longer tell which snapshot it was restored from.
+                // Use the saved origin, because the damaged store no longer shows which snapshot it was restored from.
                 history.origin = saved.and_then(|saved| saved.history.origin);
             }
             self.endpoints.standby.lock().log = Some((log.last().0, history.clone()));
@@ -287,7 +287,7 @@ impl<'r, D: Disk, M: StandbyHost> StandbyState<'r, D, M> {
     }
 }
 
-/// All URLs under which the others may know this member.
+/// Returns all URLs under which peers may know this member.
 fn known_urls(config: &Config, saved: Option<&PeersFile>) -> Vec<String> {
     let configured = config.first_members().into_iter().find(|member| member.name == config.name);
     let saved =
@@ -311,7 +311,7 @@ fn refuse_misplaced_data<D: Disk>(
         etched_datadir::data_below::check(disk, dir)?;
     }
     let last = saved.map(|saved| Paths::below(dir, saved.wal_dir.clone()).wal);
-    // A restore without the flag leaves its log in the default directory.
+    // A restore without `--wal-dir` puts the WAL in the default directory.
     let default = Paths::below(dir, None).wal;
     match last
         .into_iter()

@@ -45,7 +45,8 @@ pub(super) fn step<D: Disk>(
     let own = log.caller;
     let has = log.describe();
     let is_checked = config.has(Gate::SelfRepair);
-    // An election among the others must not release a member that has already stopped because of their history.
+    // A member that has already stopped because of the peers' history must keep waiting while those peers elect a
+    // leader.
     let has_stopped = matches!(round.finding, Some(DataFault::OtherHistory { .. }));
     let is_forked = survey.has_active_fork(own, round.own_urls(), history)
         || has_stopped && survey.has_forked_quorum(own, round.own_urls(), history);

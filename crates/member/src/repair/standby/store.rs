@@ -27,10 +27,10 @@ pub(super) async fn step<D: Disk>(
     damage: &Damage,
 ) -> Result<Step, StartError> {
     let Some(read) = round.log()? else {
-        return Ok(Step::wait_for_peers(&damage.reason, Some("its log is locked".to_owned())));
+        return Ok(Step::wait_for_peers(&damage.reason, Some("its WAL is locked".to_owned())));
     };
     let (log, history) = &*read;
-    let has = format!("{}, but no usable store: {}", log.describe(), damage.reason);
+    let has = format!("{}, but no usable database: {}", log.describe(), damage.reason);
     if survey.no_peer_can_help(|view| view.sends_store && view.cluster_id == log.caller.cluster_id)
     {
         return Err(round.unrepairable_error(damage, survey));
@@ -38,7 +38,7 @@ pub(super) async fn step<D: Disk>(
     if survey.has_active_fork(log.caller, round.own_urls(), history) {
         return Ok(Step::wait_on_fork(round.config, survey, &has));
     }
-    // Record lost entries first, because the new store would hide that the WAL is an outdated copy.
+    // Record any lost entries first, because a new store would hide the fact that the WAL is an outdated copy.
     let applied = survey.applied_by(log.caller, history);
     let (last, _) = log.last();
     let disk = &round.files.disk;
@@ -85,7 +85,8 @@ fn failures<D, M>(round: &StandbyState<'_, D, M>, donor: &ClusterView) -> usize 
     round.failed_donors.iter().filter(|id| **id == donor.member_id).count()
 }
 
-/// Returns whether the local WAL continues from the store of a donor that has no quorum, and so may be behind.
+/// Returns whether the local WAL can continue from the donor's store. Used for a donor without a quorum, whose store
+/// may be behind.
 fn log_covers_donor<D: Disk, M>(
     round: &mut StandbyState<'_, D, M>,
     log: &LocalLog,
@@ -147,7 +148,7 @@ async fn transfer<D: Disk>(
             index,
             took = ?clock::since(began),
             "damaged-files" = aside,
-            "repaired this member with the store of another one"
+            "repaired this member with the database of another member"
         );
     }))
 }

@@ -1,4 +1,4 @@
-//! Starts a member on its data directory: first start, restart, replay of the log.
+//! Starts a member from its data directory, on a first start or on a restart that replays the WAL.
 
 pub mod initial_cluster;
 pub mod open_storage;
@@ -83,7 +83,7 @@ pub struct Environment {
     /// Set by the simulation. Election timeouts are then derived from this seed, and request and read ids from the
     /// time.
     pub seed: Option<u64>,
-    /// The simulation sets smaller limits, so that it reaches them.
+    /// The flow control limits. The simulation lowers them, so that it can reach them.
     pub flow: FlowLimits,
     pub budgets: Budgets,
     pub audit: Option<Audit>,
@@ -146,7 +146,7 @@ pub fn boot<D: Disk>(
     let was_damaged =
         disk.open(&paths.read_all_records(), etched_wal::disk::OpenMode::Read).is_ok();
     let read = if was_damaged { LoadedStore::read } else { LoadedStore::read_for_member };
-    // Reads the log and the store at the same time, because neither needs the other.
+    // Read the WAL and the store concurrently, because neither depends on the other.
     let (log, opened) = std::thread::scope(|scope| {
         let opened = scope.spawn(|| read(leases, &storage, indexing));
         let log = open_log(&config, begins, disk.clone(), &paths, &found);
@@ -164,7 +164,7 @@ pub fn boot<D: Disk>(
         mut users,
     } = opened?;
     if was_damaged {
-        // If the removal fails, the next start only verifies all records again.
+        // If the removal fails, the only cost is that the next startup verifies all records again.
         let _ = disk.remove(&paths.read_all_records());
     }
     lost_entries::check(&disk, &paths.wal, log.member_id, config.force_new_cluster)?;
@@ -177,7 +177,7 @@ pub fn boot<D: Disk>(
     refuse_removed(&log, &cluster)?;
     let first_rows = users.init_revision();
     for attachment in attachments {
-        // If the lease of a record does not exist any more, its key has no lease.
+        // Ignore the error: if the record's lease no longer exists, the key simply has no lease.
         let _ = lessor.attach(&attachment.key, attachment.lease);
     }
     let reader = store.reader();
@@ -269,7 +269,7 @@ pub fn boot<D: Disk>(
 struct OpenLog<D: Disk> {
     wal: Wal<D>,
     start: InitialState,
-    /// Whether this start created the log, or its first entries.
+    /// Whether this startup created the WAL or wrote its first entries.
     is_new: bool,
     member_id: u64,
     cluster_id: u64,
@@ -291,8 +291,8 @@ impl<D: Disk> OpenLog<D> {
             .rfind(|entry| (applied.index..=hard_state.commit).contains(&entry.index));
         let (index, term) =
             committed.map_or((applied.index, applied.term), |entry| (entry.index, entry.term));
-        // A member that joined later also receives the first entries, but they do not identify the store that the log
-        // started from.
+        // Determine whether this member was one of the initial members. A member that joined later also receives the
+        // first entries, but those entries do not identify the store that the log started from.
         let is_founder = if self.is_new {
             !entries.is_empty()
         } else {
@@ -327,8 +327,9 @@ impl<D: Disk> OpenLog<D> {
             Ok::<_, StartError>(cluster.has_sole_voter(id))
         })?;
         if cluster.removed.contains(&id) {
-            // The id of a removed member is never used again. So the entries below would leave no voter, and each later
-            // start would fail. `StartError::Removed` would advise deleting what may be the last copy of the data.
+            // The id of a removed member is never reused. The entries below would therefore leave the cluster without a
+            // voter, and every later startup would fail. Do not return `StartError::Removed`, which would advise
+            // deleting what may be the last copy of the data.
             return Err(StartError::Bootstrap(format!(
                 "--force-new-cluster cannot be used, because the member has been permanently removed from the cluster. \
                  To make a new cluster from its data, run etchedutl recover {} --apply --data-dir NEW-DIRECTORY, with \
@@ -377,7 +378,7 @@ fn open_log<D: Disk>(
     bootstrap_log(config, begins, disk, &paths.wal)
 }
 
-/// First start: the log begins with an entry for each member of a new cluster.
+/// Creates the WAL on the first start. In a new cluster, the WAL begins with one entry per member.
 fn bootstrap_log<D: Disk>(
     config: &Config,
     begins: &InitialCluster,
@@ -471,7 +472,7 @@ fn reopen_log<D: Disk>(
         (begins.member_id, begins.cluster_id) == (member_id, cluster_id) && nothing_yet
     });
     if let Some(begins) = begins {
-        // The first start was interrupted after it had created the log, and before the first entries.
+        // The first start was interrupted after creating the WAL, but before writing the first entries.
         (contents.hard_state, contents.entries) = save_first_entries(begins, &mut wal)?;
     }
     if let Some(implied) = implied_hard_state(contents.hard_state, &contents.entries) {
@@ -528,7 +529,7 @@ fn open_wal<D: Disk>(
             path = %repair.path.display(),
             "kept-as" = %repair.broken.display(),
             offset = repair.offset,
-            "the last write to the log was cut short by a crash; repaired"
+            "the last write to the WAL was cut short by a crash; repaired"
         );
     }
     Ok((wal, contents))

@@ -1,5 +1,5 @@
-//! Opens the database file at startup. The file exists, is new, comes from a leader's snapshot, or is converted from
-//! etcd.
+//! Opens the database file at startup. The file may already exist, be newly created, come from a leader's snapshot, or
+//! be converted from etcd's database.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::state::config::Config;
 pub struct OpenedStorage {
     pub storage: Storage,
     pub boot: OpenedState,
-    /// The index of all records, if this process has just built the file.
+    /// The key index of all records, if this process has just built the file.
     pub indexing: Option<IndexLoader>,
 }
 
@@ -137,7 +137,7 @@ fn wait_for_storage(
             Err(error @ etched_storage::Error::InUse { .. }) => {
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(
-                        "{error}; waiting for it to end (db file is flocked by another process, or taking too long)"
+                        "{error}; waiting for it to exit (db file is flocked by another process, or taking too long)"
                     );
                 }
                 std::thread::sleep(Duration::from_millis(100));

@@ -1,5 +1,5 @@
-//! Drops old entries that a new member could not apply from the in-memory log, so that such a member receives a
-//! snapshot instead.
+//! Trims the in-memory raft log, so that it has no old entries that a new member could not apply. A new member then
+//! receives a snapshot instead of those entries.
 //!
 //! After a downgrade, the log still contains the entry that set the higher version. The same is true for a single
 //! member that was converted from a newer etcd. The local member has already applied that entry, but a new member would
@@ -25,8 +25,8 @@ use etched_wal::{Entry, EntryId, EntryKind};
 /// An entry longer than this cannot be one that sets the cluster version.
 const BYTES_MAX: usize = 64;
 
-/// Removes all entries up to the last one that a new member could not apply. `follows` is the entry before the first
-/// one; `applied` is the store's index.
+/// Removes all entries up to and including the last entry that a new member could not apply. `follows` identifies the
+/// entry that precedes `entries`, and `applied` is the store's applied index.
 pub(super) fn trim_incompatible_entries(
     entries: &mut Vec<Entry>,
     follows: &mut EntryId,
@@ -96,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    /// A request of etcd 3.5.
+    /// Stands for a request of the old API, as written by etcd 3.5.
     const OLD: &str = "old";
 
     /// Returns the indexes that remain after trimming entries that set these versions. An empty version stands for a

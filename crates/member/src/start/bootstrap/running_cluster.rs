@@ -1,9 +1,10 @@
-//! Asks the other members, before the first start, whether this member may join and whether it has lost its data.
+//! Before the first start, queries the other members to find out whether this member may join, and whether it has lost
+//! its data.
 //!
 //! ```text
-//! new:      GET /members of the others ──> am I there with client URLs? then my data is lost: refuse
-//!                                          do they serve another cluster? then this one would be a second one: refuse
-//! existing: GET /members ──> ids; GET /version, /downgrade/enabled ──> does my version fit? is my data lost, as above?
+//! new:      GET /members ──> this member is listed with client URLs ──> its data is lost: refuse
+//!                        └─> the peers serve another cluster ──> this would form a second cluster: refuse
+//! existing: GET /members ──> ids; GET /version, /downgrade/enabled ──> check the version, and for lost data
 //! ```
 
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::peers::links::client::{PeerClient, PeerRequest, PeerResponse};
 use crate::start::bootstrap::initial_cluster::{ExistingCluster, InitialCluster, remote_peer_urls};
 use crate::state::config::Config;
 
-/// Timeout for a member's response with the members of its cluster, as in etcd.
+/// Timeout for fetching the member list from a peer, as in etcd.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Refuses to bootstrap a new cluster if peers show that this member has lost its data, or that they already form a
@@ -74,8 +75,9 @@ fn refuse_bootstrapped(config: &Config, own: u64, existing: &[Member]) -> Result
 /// Refuses to bootstrap a cluster whose members already belong to another one. Several new members could elect a leader
 /// without the old ones, and clients would then write to two stores.
 ///
-/// The start is allowed if the other cluster is being replaced member by member. That is the case if it contains all
-/// these members, the local member has served in it, and a different token makes all ids differ.
+/// The start is allowed if the other cluster is being replaced member by member. That is the case if the other cluster
+/// contains all of the new cluster's members, the local member has served clients in it, and a different token makes
+/// all ids differ.
 fn refuse_second_cluster(
     config: &Config,
     initial: &InitialCluster,
@@ -174,7 +176,7 @@ async fn is_compatible(
     peer_client: &PeerClient,
     initial: &InitialCluster,
 ) -> Result<bool, UnsafeRelease> {
-    // The peer port shows neither users nor alarms.
+    // The peer API exposes neither users nor alarms, so only the local settings are known.
     let has_users = config.root_password.is_some();
     let own = ClusterConditions { has_users, has_alarm: false, max_learners: config.max_learners };
     let wait = config.request_timeout();

@@ -1,8 +1,9 @@
 //! Decides whether a member that cannot join its cluster is visible to gRPC clients
 //! (`docs/decisions/0171-an-unjoined-member-hides.md`).
 //!
-//! While the other members work without it, it stays hidden, and clients use those. Otherwise it becomes visible, because
-//! it may have the last copy of the data. The decision follows from what [`probe`] learns about the other voters.
+//! While the rest of the cluster is working, this member stays hidden, so that clients use the other members. Otherwise
+//! this member becomes visible, because it may have the last copy of the data. The decision is based on what [`probe`]
+//! learns about the other voters.
 
 mod probe;
 
@@ -15,22 +16,23 @@ use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 use probe::Voter;
 
-/// A change of visibility needs the same result for this many election timeouts. Neither an election among the others
-/// nor a normal join takes that long.
+/// The visibility changes only after the probes have given the same result for this many election timeouts. Neither an
+/// election among the peers nor a normal join takes that long.
 const PATIENCE_ELECTIONS: u32 = 5;
 
-/// What one round of probes says about the cluster without this member.
+/// The state of the rest of the cluster, according to one round of probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Others {
-    /// The peers have a leader, or a quorum of them is running and does not report otherwise.
+    /// Either a peer reports a leader, or a quorum consists of running peers that do not report whether they have a
+    /// leader.
     Work,
-    /// A quorum of them runs, but has no leader.
+    /// A quorum of the peers is running, but has no leader.
     LackLeader,
     TooFew,
 }
 
 impl Others {
-    /// `voters` includes this member, unless it is a learner.
+    /// Evaluates the probe results. The count `voters` includes this member, unless it is a learner.
     fn judge(others: &[Voter], voters: usize) -> Self {
         let is_quorum =
             |counts: fn(&&Voter) -> bool| others.iter().filter(counts).count() > voters / 2;
@@ -44,7 +46,7 @@ impl Others {
     }
 }
 
-/// The visibility that follows from a sequence of rounds.
+/// The visibility, as derived from successive rounds of probes.
 #[derive(Debug, Default)]
 struct Decision {
     is_visible: bool,

@@ -1,9 +1,10 @@
-//! Finds out whether another voter runs and has a leader, also if this member cannot take part in raft.
+//! Finds out whether another voter is running and has a leader, even if this member cannot take part in raft.
 //!
-//! It asks at the voter's peer URLs, and then at its client URLs, which a firewall between members often leaves open. An
-//! accepted connection proves nothing, because proxies accept connections for dead processes.
+//! The probe tries the voter's peer URLs, and then its client URLs, which a firewall between members often leaves open.
+//! An accepted connection proves nothing, because proxies accept connections for dead processes.
 //!
-//! The requests name no recipient. They change nothing, and each response is checked for the ids in it.
+//! The requests do not specify a recipient. That is safe, because they are read-only, and the ids in each response are
+//! verified.
 
 use std::io;
 use std::time::Duration;
@@ -28,7 +29,7 @@ pub(super) enum Voter {
     HasLeader,
 }
 
-/// Asks `voter`, which is one of `members`.
+/// Probes `voter`, which is one of `members`.
 pub(super) async fn ask(member: &MemberState, voter: &Member, members: &[Member]) -> Voter {
     let prober = Prober {
         client: &member.peers.client,
@@ -98,7 +99,8 @@ impl Prober<'_> {
 
 fn read_status(body: &[u8], own: Caller, voter: u64) -> Voter {
     let Ok(Status::Running(view)) = serde_json::from_slice(body) else { return Voter::Absent };
-    // Another member may have replaced the voter at its URL. A learner never forgets its leader.
+    // Another member may have replaced the voter at this URL. Its report of a leader counts only if it is a voter,
+    // because a learner never forgets its leader.
     let votes = view.members.iter().any(|it| it.id == view.member_id && !it.is_learner);
     if view.cluster_id != own.cluster_id || view.member_id == own.member_id {
         Voter::Absent
@@ -140,7 +142,7 @@ mod tests {
     const OWN: Caller = Caller { cluster_id: 7, member_id: 1 };
     const LEARNER: u64 = 4;
 
-    /// The answer of a running member at the peer URL of the voter 2.
+    /// Returns the probe result if the given running member responds at the peer URL of voter 2.
     fn answer(cluster_id: u64, member_id: u64, has_leader: bool) -> Voter {
         let member = |id| Member { id, is_learner: id == LEARNER, ..Member::default() };
         let members = (1..=LEARNER).map(member).collect();

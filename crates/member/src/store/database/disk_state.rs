@@ -1,16 +1,16 @@
-//! Whether the disk is full, and what the member still accepts then.
+//! Tracks whether the disk is full, and which changes the member still accepts in that case.
 //!
 //! ```text
-//!            refused            refused
+//!            no space           no space
 //! Writable ──────────> Full ──────────> Exhausted
 //!    ^                 │  ^ <──────────   │      space for deletions
-//!    │           space │  │ refused       │ space
+//!    │           space │  │ no space      │ space
 //!    │                 v  │               │
 //!    └──────────── Recovered <────────────┘
 //!      no alarm
 //! ```
-//! The flusher reports what happens to the store's file, and the writer of the log reports on the log. All threads read
-//! the result. This module measures nothing, and raises no alarm.
+//! The flusher updates the state of the database file, and the WAL writer updates the state of the WAL. Any thread may
+//! read these states. This module measures nothing, and raises no alarm.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8};
@@ -37,9 +37,9 @@ use FileState::{Exhausted, Full, Recovered, Writable};
 pub(crate) struct DiskState {
     /// A [`FileState`]. Only the flusher changes it.
     file: AtomicU8,
-    /// The disk has no space for the next file of the log.
+    /// Whether the disk has no space for the next WAL file.
     log_is_full: AtomicBool,
-    /// A write or a sync of the log has failed on a full volume.
+    /// Whether a WAL write or fsync has failed because the volume was full.
     pub(crate) log_lacked_space: AtomicBool,
     /// Set while the peers may be able to continue without this member. A full disk then does not raise the alarm yet.
     pub(crate) defers_alarm: AtomicBool,

@@ -16,9 +16,10 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 pub(crate) struct FileSizes {
     measured: Mutex<Sizes>,
-    /// What [`Sizes::received_bytes`] will be when all applied records are in the file.
+    /// The value that [`Sizes::received_bytes`] will have once all applied records are in the file.
     applied: AtomicU64,
-    /// The measured row bytes minus the received bytes, with wrapping. Every write reads this without taking the lock.
+    /// The measured row bytes minus the received bytes, with wrapping arithmetic. Every write request reads this value
+    /// without taking the lock.
     quota_offset: AtomicU64,
 }
 
@@ -34,7 +35,7 @@ impl FileSizes {
         self.applied.fetch_add(changes.record_bytes(), Release);
     }
 
-    /// Called after each commit, count or defragmentation.
+    /// Stores a new measurement. Called after each commit, page count or defragmentation.
     pub(crate) fn update(&self, sizes: Sizes) {
         let mut measured = self.measured.lock();
         *measured = sizes;

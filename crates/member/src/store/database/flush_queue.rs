@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! push ──> open step ──full──> full steps, oldest first ──> next_step: one step, one commit
-//!                                        ^── put_back: the one that could not be written
+//!                                        ^── put_back: a step that could not be written
 //! ```
 //! Invariants:
 //! 1. A step contains all changes between two applied indexes, in log order. The next step starts where it ends.
@@ -10,9 +10,10 @@
 //!
 //! When a step is written, the file therefore contains all earlier changes, and a commit can ignore the other steps.
 //!
-//! A member that is catching up applies entries long before they reach its file. The leader may have had space for some
-//! of them only after a compaction. When disk space is low, each compaction therefore ends a step, and the sweep covers
-//! only compactions that are recorded in the file. The sweep's removals can then overtake a step that does not fit.
+//! A member that is catching up applies entries long before they reach its file. Some of those entries may have fit on
+//! the leader's disk only after a compaction freed space. When disk space is low, each compaction therefore ends a
+//! step, and the sweep covers only compactions that are recorded in the file. The sweep's removals can then overtake a
+//! step that does not fit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use crate::store::database::removals::{self, Batch, RecordRemovals, append};
 /// Maximum size of the records that are in memory and in the WAL, but not yet in the database file. Above it, proposals
 /// that add data wait for the flusher. The limit is lower when disk space is low.
 pub const MEMORY_TABLE_BYTES_MAX: usize = 64 << 20;
-/// How long a change may wait for others before it is written.
+/// Maximum time that a change is held back, so that it can be committed together with later changes.
 const COMMIT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum size of a step, as a multiple of the size that triggers a commit. Steps grow that large only when the disk
 /// is slow.
@@ -53,17 +54,17 @@ pub struct FlushQueue {
     commit_bytes: usize,
     state: Mutex<State>,
     changed: Condvar,
-    /// Number of compacted records that have not been removed from the file yet.
+    /// Number of compacted records that have not been removed from the database file yet.
     pub(crate) removing: AtomicUsize,
-    /// Whether a compaction will drop further records. Apply sets this.
+    /// Whether a compaction is still sweeping, and so may drop further records. Set by apply.
     pub(crate) sweeping: AtomicBool,
     /// Number of bytes of pending records that are guaranteed to fit on the disk.
     disk_capacity_bytes: AtomicUsize,
-    /// [`Self::waiting_bytes_max`] on a disk with much free space.
+    /// The value of [`Self::waiting_bytes_max`] when the disk has plenty of free space.
     memory_bytes_max: AtomicUsize,
-    /// Locked during a defragmentation. There is one at a time.
+    /// Held during a defragmentation, so that only one runs at a time.
     defragmenting: Arc<tokio::sync::Mutex<()>>,
-    /// Locked during a deletion of many keys, see `deletions`. There is one at a time.
+    /// Held during a deletion of many keys, so that only one runs at a time; see `deletions`.
     deleting: Arc<tokio::sync::Mutex<()>>,
     /// Locked by the thread that frees a replaced file.
     shrinking: Mutex<()>,
@@ -77,7 +78,7 @@ struct State {
     open: FlushStep,
     /// Records that are in the file now, so that their memory can be freed.
     freed: Vec<FlushedRecords>,
-    /// The revision of the last compaction recorded in the database file. Once it is positive, it never goes back.
+    /// The revision of the last compaction recorded in the database file. Once it is positive, it never decreases.
     stored_compaction: i64,
     /// The revision of the last compaction whose sweep may have begun. It is at most the last applied compaction.
     swept_compaction: Option<i64>,
@@ -94,7 +95,7 @@ impl State {
 #[derive(Debug, Default)]
 pub(crate) struct FlushStep {
     pub(crate) commit: Commit,
-    /// Bytes of its records.
+    /// Total size of the step's records in bytes.
     bytes: usize,
     /// The WAL's byte count at the newest change in `commit`.
     pub(crate) log_bytes: u64,
@@ -131,7 +132,7 @@ impl FlushStep {
             || !self.committed.is_empty()
     }
 
-    /// The time at which the commit is due in any case.
+    /// Returns the time at which the commit is due regardless of the step's size.
     fn deadline(&self) -> Option<Instant> {
         self.since.map(|since| since + COMMIT_DELAY)
     }
@@ -234,7 +235,7 @@ impl FlushQueue {
         }
     }
 
-    /// Lets the flusher free the memory of these records, because that can take long.
+    /// Passes these records to the flusher thread to be freed, because freeing their memory can take a long time.
     pub(crate) fn free_later(&self, records: FlushedRecords) {
         self.state.lock().freed.push(records);
         self.changed.notify_one();
@@ -255,8 +256,8 @@ impl FlushQueue {
         !self.state.lock().full.is_empty()
     }
 
-    /// Returns the maximum size of the records that are not in the file yet, all of which must fit into it. Above this
-    /// size, proposals that add data wait.
+    /// Returns the maximum total size of the records that are not in the database file yet. All of these records must
+    /// fit into the file. Above this size, proposals that add data wait.
     pub(crate) fn waiting_bytes_max(&self) -> usize {
         self.disk_capacity_bytes().min(self.memory_bytes_max.load(Ordering::Relaxed))
     }
@@ -306,13 +307,13 @@ impl FlushQueue {
         self.state.lock().stop
     }
 
-    /// Tells the flusher to write all waiting changes and to end. No changes may follow.
+    /// Tells the flusher to write all queued changes and then exit. No changes may be pushed afterwards.
     pub fn stop(&self) {
         self.state.lock().stop = true;
         self.changed.notify_one();
     }
 
-    /// Called when the flusher has ended. Ends all waits for a commit.
+    /// Called when the flusher has exited. Makes all pending waits for a commit fail.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.stop = true;
@@ -368,7 +369,7 @@ impl FlushQueue {
 
     /// Returns a step that could not be written to the front of the queue.
     pub(crate) fn put_back(&self, step: FlushStep) {
-        // Drop a step that contains only removals. They have already been returned to their batch.
+        // Drop a step that contains only removals, because the removals have already been returned to their batch.
         if step.since.is_some() || !step.committed.is_empty() {
             self.state.lock().full.push_front(step);
         }
@@ -376,7 +377,7 @@ impl FlushQueue {
 }
 
 /// Appends rows. A large new value replaces an older waiting value of the same row. For example, a role with thousands
-/// of permissions is stored as a whole with each new permission, and two seconds of such values could fill the memory.
+/// of permissions is rewritten in full for each new permission, and two seconds of such values could fill the memory.
 fn add_rows(to: &mut Vec<RowChange>, from: Vec<RowChange>) {
     let is_large =
         |(_, _, value): &RowChange| value.as_ref().is_some_and(|value| value.len() >= LARGE_ROW);
@@ -399,7 +400,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether the sender is gone.
+    /// Returns whether the sender has been dropped.
     fn is_left(waits: &mut oneshot::Receiver<()>) -> bool {
         waits.try_recv() == Err(oneshot::error::TryRecvError::Closed)
     }
@@ -469,7 +470,7 @@ mod tests {
         let queue = FlushQueue::new(2);
         (1..=7).for_each(|index| put(&queue, index));
         let mut asked = queue.commit_now();
-        // Five records of 3 bytes fit into eight commits of 2.
+        // A step holds up to eight times the commit size of 2 bytes, which is enough for five records of 3 bytes.
         let (first, _) = queue.next_step(None);
         check(&first, 1, 5);
         (8..=11).for_each(|index| put(&queue, index));

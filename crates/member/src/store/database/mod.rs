@@ -25,7 +25,7 @@ use crate::store::database::own_alarm::OwnAlarm;
 /// Typical size in the key index of one key and of one record, in bytes.
 const INDEX_KEY_BYTES: usize = 96;
 const INDEX_RECORD_BYTES: usize = 32;
-/// A frozen copy may retain at most the memory limit divided by this value.
+/// A frozen copy of the store may retain at most the memory limit divided by this value.
 const FROZEN_COPY_DIVISOR: usize = 8;
 
 /// The volume sizes that a network thread last read from the file system.
@@ -35,8 +35,8 @@ pub(crate) struct VolumeSizes {
     pub(crate) available_bytes: u64,
 }
 
-/// The size of the store. Both fields include records that are not in the file yet. etcd's file has new data after a
-/// tenth of a second, and dashboards expect that.
+/// The size of the store. Both fields include records that are not in the file yet, because etcd writes new data to its
+/// file within a tenth of a second, and dashboards expect the size to follow just as quickly.
 #[derive(Debug, Clone, Copy)]
 pub struct StoreSizes {
     /// All bytes, including free pages. This is at least `in_use_bytes`.
@@ -53,7 +53,7 @@ pub struct Store {
     pub(crate) own_alarm: OwnAlarm,
     pub(crate) quota_bytes: Option<u64>,
     lease_reserve: AtomicU64,
-    /// The raft thread owns the log.
+    /// Weak, because the raft thread owns the WAL.
     log: Weak<dyn CheckpointLog>,
 }
 
@@ -84,7 +84,8 @@ impl Store {
         self.quota_bytes.is_some_and(|quota| self.live_bytes() + bytes >= quota)
     }
 
-    /// Bytes that count for the quota: of the data in the database file, and of the records that are not there yet.
+    /// Returns the bytes that count towards the quota: the data in the database file, plus the records that are not yet
+    /// written to it.
     pub fn live_bytes(&self) -> u64 {
         self.file_sizes.for_quota()
     }
@@ -96,7 +97,8 @@ impl Store {
         StoreSizes { total_bytes: file.max(in_use), in_use_bytes: in_use }
     }
 
-    /// Like [`Self::sizes`], for network threads. While the mount hangs, the size of the file is the last known one.
+    /// Like [`Self::sizes`], but safe to call on a network thread. If the file system hangs, the last known file size
+    /// is used.
     pub fn recent_sizes(&self) -> StoreSizes {
         let storage = Arc::clone(&self.storage);
         let measure = move |volume: &mut VolumeSizes| {
@@ -116,17 +118,18 @@ impl Store {
         self.lease_reserve.store(bytes, Ordering::Relaxed);
     }
 
-    /// The log, for a checkpoint. None when the raft thread has ended.
+    /// Returns the WAL interface for checkpoints, or `None` once the raft thread has exited.
     pub(crate) fn log(&self) -> Option<Arc<dyn CheckpointLog>> {
         self.log.upgrade()
     }
 
-    /// Makes a commit index of at least `applied` durable. Returns false if the member is ending. Blocks.
+    /// Makes a commit index of at least `applied` durable. Returns false if the member is stopping. Blocks on the disk.
     pub(crate) fn sync_commit(&self, applied: u64) -> bool {
         self.log().is_some_and(|log| log.sync_commit(applied))
     }
 
-    /// Counts the pages of the database file, if that is due and the last commit is a checkpoint. Blocks.
+    /// Counts the pages of the database file, if a count is due and the last commit was a checkpoint. Blocks on the
+    /// disk.
     pub(crate) fn count_pages(&self) -> Result<(), etched_storage::Error> {
         if self.storage.uncounted_bytes() > 0 && self.storage.count_pages()?.is_some() {
             self.measure_file();
@@ -171,12 +174,13 @@ impl Store {
         self.storage.damage().is_some() && self.storage.index_status().bytes > 0
     }
 
-    /// Whether a full volume has stopped the log or the store. A new start continues with what was durable.
+    /// Returns whether the WAL or the store has failed because a volume is full. A restart continues from the durable
+    /// state.
     pub fn has_failed_for_space(&self) -> bool {
         self.disk.log_lacked_space.load(Ordering::Acquire) || self.storage.has_run_out_of_space()
     }
 
-    /// Tells the flusher to make a last checkpoint and to end, and other background work to end.
+    /// Tells the flusher to write a final checkpoint and exit. Other background work stops too.
     pub fn stop_flusher(&self) {
         self.flush.stop();
     }

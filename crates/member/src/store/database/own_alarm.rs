@@ -16,9 +16,9 @@ pub struct OwnAlarm(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// The time of the last proposal, until the alarm appears.
+    /// The time at which the member last proposed the alarm. Cleared when the alarm becomes active.
     proposed: Option<Instant>,
-    /// Whether the active alarm is the member's own. None if no alarm is known.
+    /// Whether this member raised the active alarm. `None` if no active alarm has been seen.
     is_own: Option<bool>,
     /// Whether an alarm was disarmed since the start.
     was_disarmed: bool,
@@ -51,7 +51,7 @@ impl OwnAlarm {
             *is_own = None;
             return false;
         }
-        // A proposal from before the alarm appeared must not count for a later alarm.
+        // Consume the proposal, so that it is not attributed to a later alarm as well.
         let is_recent = proposed.take().is_some_and(|at| now < at + PROPOSAL_TTL);
         *is_own.get_or_insert(is_recent)
     }

@@ -1,12 +1,13 @@
 //! Removes records from the database file after a compaction.
 //!
 //! ```text
-//! sweep (by key) ──> a step's batch ── committed ──> next batch ── whole? ──> current batch, sorted
-//!                                                                                  └──> take: a slice per commit, paced
-//!                                           none left: the compaction's last row, its waiters <──┘
+//! sweep (by key) ──> a step's batch ── committed ──> next batch ─ complete ─> current batch, sorted
+//!                                                                                  └──> take: one slice per commit
+//!                                           batch empty: write finishedCompactRev and respond <──┘
 //! ```
-//! A batch is sorted by revision when the sweep ends, because neighbouring revisions share pages. Batches are removed
-//! in order, so older records of a key go first (see [`Sweep::dropped`](etched_mvcc::Sweep)).
+//! The commits are throttled. A batch is sorted by revision when the sweep ends, because neighbouring revisions share
+//! pages. Batches are removed in order, so older records of a key are removed first (see
+//! [`Sweep::dropped`](etched_mvcc::Sweep)).
 
 use bytes::Bytes;
 use etched_apply::applier::{FINISHED_COMPACTION, SCHEDULED_COMPACTION};
@@ -38,14 +39,15 @@ pub struct RecordRemovals {
 #[derive(Debug, Default)]
 pub struct Batch {
     revisions: Vec<Revision>,
-    /// Rows `finishedCompactRev`. They are written with the last records of the batch.
+    /// The `finishedCompactRev` rows. They are written in the commit that removes the last records of the batch.
     finished: Vec<Row>,
     /// Clients that get their response once the batch is removed.
     waiters: Vec<Waiter>,
 }
 
 impl Batch {
-    /// Adds the records that the sweep dropped, and takes over the `rows` that mark a compaction as complete.
+    /// Adds the records that the sweep dropped. Also moves the rows that mark a compaction as complete from `rows` into
+    /// the batch.
     pub fn add(&mut self, dropped: Vec<Revision>, rows: &mut Vec<Row>, waiters: Vec<Waiter>) {
         append(&mut self.revisions, dropped);
         self.finished.extend(finish_rows(rows));
@@ -66,7 +68,7 @@ impl Batch {
         self.revisions.is_empty() && self.finished.is_empty()
     }
 
-    /// Whether its sweep is complete, or the batch has its full size.
+    /// Returns whether the batch's sweep has finished, or the batch has reached its maximum size.
     const fn is_complete(&self) -> bool {
         !self.finished.is_empty() || !self.waiters.is_empty() || self.revisions.len() >= BATCH_MAX
     }
@@ -114,8 +116,8 @@ impl RecordRemovals {
         slice
     }
 
-    /// Takes out the clients that waited for a batch, if all of its records are removed. Called after the commit of a
-    /// slice.
+    /// Removes and returns the clients waiting for the current batch, if all of its records have been removed. Called
+    /// after a slice is committed.
     pub(crate) fn take_waiters(&mut self) -> Vec<Waiter> {
         if self.current.is_drained() {
             std::mem::take(&mut self.current.waiters)
@@ -131,7 +133,7 @@ impl RecordRemovals {
     }
 }
 
-/// Appends without a copy when there is nothing to append to.
+/// Appends `from` to `to`, avoiding a copy if `to` is empty.
 pub(crate) fn append<T>(to: &mut Vec<T>, mut from: Vec<T>) {
     if to.is_empty() {
         *to = from;

@@ -1,4 +1,4 @@
-//! Tests of a follower that catches up on a disk with little space. The test is its leader.
+//! Tests of a follower that catches up on a disk with little space. The test acts as the leader.
 
 use std::ops::Range;
 
@@ -153,7 +153,7 @@ fn apply_all(disk: &SimDisk, log: &[Bytes]) -> Member {
     member
 }
 
-/// Runs the flusher until `done`, and the sweep only when the flusher waits.
+/// Runs the flusher until `done` returns true. The sweep runs only while the flusher is idle.
 fn store_until(member: &mut Member, done: impl Fn(&Member) -> bool) {
     for _ in 0..200 {
         if done(member) {

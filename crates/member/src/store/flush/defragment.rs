@@ -1,7 +1,7 @@
 //! Maintenance.Defragment: copies the database file while the member keeps serving.
 //!
 //! ```text
-//! Defragment ──> thread: step, rest, step, rest ... ──> finish (commits of the flusher wait) ──> answer
+//! Defragment ──> thread: copy in steps, with pauses ──> finish (blocks flusher commits) ───────> response
 //!                                                                        └─> the old file shrinks in steps
 //! ```
 //! A copy that an operator requested is not throttled. Only one copy runs at a time. As in etcd, other Defragment calls
@@ -25,9 +25,9 @@ use crate::store::database::Store;
 
 /// Bytes of records that are copied in one step. A step takes some milliseconds.
 const STEP_BYTES: usize = 1 << 20;
-/// The number of throttled steps is limited to this multiple of the steps that the initial file size needs. Otherwise a
-/// throttled copy might never finish under a load that writes as fast as it copies. The limit is generous, because
-/// steps count uncompressed records.
+/// The number of throttled steps is limited to this multiple of the number of steps needed to copy the initial file.
+/// Otherwise a throttled copy might never finish under a load that writes as fast as the copy proceeds. The limit is
+/// generous, because a step counts the uncompressed size of its records.
 const THROTTLED_STEPS_FACTOR: u64 = 6;
 
 /// Bytes by which the replaced file shrinks in one step. A step keeps the disk busy for a few milliseconds.
@@ -39,10 +39,10 @@ const READERS_TIMEOUT: Duration = Duration::from_secs(10);
 const READERS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// With this gate, the health service reports NOT_SERVING during the copy, so that clients use another member. etched
-/// still answers requests, because they need not wait here.
+/// still serves requests, because a defragmentation does not block them.
 const STOP_SERVING: Gate = Gate::StopGRPCServiceOnDefrag;
 
-/// Why the file was not defragmented. It is unchanged.
+/// The reason why a defragmentation failed. The database file is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The database file cannot be read or written.
@@ -79,7 +79,7 @@ async fn defragment(state: Arc<MemberState>, is_manual: bool) -> Result<(), Erro
             Ok(old) => (Ok(()), Some(old)),
             Err(error) => (Err(error), None),
         };
-        // The copy is in use, so the next call can begin.
+        // The copy has replaced the old file, so the next defragmentation can begin.
         drop(guard);
         // The client may have canceled the request.
         let _ = done.send(result);
@@ -182,7 +182,7 @@ mod tests {
             let reader = member.store.storage.view();
             for _ in 0..3 {
                 run(Arc::clone(&member)).await.expect("there is room");
-                // The system frees nothing of the file while this reader exists.
+                // The lock is released, although the old file cannot be freed while `reader` exists.
                 assert!(member.store.flush.defragment_lock().try_lock().is_ok());
             }
             drop(reader);
@@ -202,7 +202,7 @@ mod tests {
         Commit { applied: Applied { index, term: 1 }, rows, ..Commit::default() }
     }
 
-    /// Makes a copy with a second commit in between, and frees the old file.
+    /// Defragments the file with the commit `second` during the copy, and frees the old file.
     fn defragment(storage: &Storage, second: &Commit) -> etched_storage::Result<()> {
         let mut copy = storage.begin_defragment()?;
         while copy.step(STEP_BYTES)? {}

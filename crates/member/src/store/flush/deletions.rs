@@ -24,12 +24,12 @@ use crate::store::flush::space;
 /// Maximum number of keys that can be deleted without checking for space. Their tombstones always fit, unless the file
 /// is [`FileState::Exhausted`].
 const KEYS_MAX: usize = 100;
-/// Deletions are not measured if this many bytes are free, plus [`KEY_BYTES`] per key.
+/// The size of a deletion is not checked if the free space is at least this many bytes, plus [`KEY_BYTES`] per key.
 const LOW_SPACE_BYTES: u64 = 256 << 20;
 const KEY_BYTES: u64 = 4096;
 /// Bytes of a tombstone in addition to its key.
 const TOMBSTONE_HEAD_BYTES: usize = 4;
-/// There is always space for this many bytes of tombstones of expired leases in one commit, unless the file is
+/// One commit always has space for this many bytes of tombstones from expired leases, unless the file is
 /// [`FileState::Exhausted`].
 pub(crate) const GUARANTEED_TOMBSTONE_BYTES: u64 = 128 << 10;
 
@@ -47,7 +47,7 @@ pub(crate) fn lease_reserve(lessor: &Lessor) -> u64 {
 }
 
 impl MemberState {
-    /// Refuses everything that adds tombstones while the disk has no space for any.
+    /// Rejects a request that adds tombstones if the disk has no space for any tombstones.
     ///
     /// # Errors
     /// [`Error::NoSpace`].
@@ -58,8 +58,8 @@ impl MemberState {
         }
     }
 
-    /// Rejects a deletion if the disk has no space for tombstones. Returns true if [`Self::measure_deletions`] has to
-    /// measure the deletion, because it has many keys and the disk is nearly full.
+    /// Rejects a deletion if the disk has no space for any tombstones. Returns true if the deletion has many keys and
+    /// the disk is nearly full, in which case the caller must check it with [`Self::measure_deletions`].
     ///
     /// # Errors
     /// [`Error::NoSpace`].
@@ -98,8 +98,8 @@ impl MemberState {
         Box::pin(self.check_tombstone_space(bytes)).await.map(Some)
     }
 
-    /// Rejects a request that deletes more keys than the database file has space for. There is one such request at a
-    /// time: the caller keeps the returned guard until the request is answered.
+    /// Rejects a request whose tombstones would not fit into the database file. Only one such request runs at a time:
+    /// the caller holds the returned guard until the response is sent.
     ///
     /// # Errors
     /// [`Error::NoSpace`], [`Error::Timeout`], [`Error::Stopped`].
@@ -118,14 +118,14 @@ impl MemberState {
         self.check_tombstone_space(bytes).await
     }
 
-    /// Checks that the file has space for the tombstones that `bytes` counts.
+    /// Checks that the database file has space for the tombstones. `bytes` computes their size.
     async fn check_tombstone_space(
         &self,
         bytes: impl FnOnce() -> u64 + Send + 'static,
     ) -> Result<OwnedMutexGuard<()>, Error> {
         let measured = async {
             let guard = self.store.flush.deletion_lock().clone().lock_owned().await;
-            // Commit earlier changes first. In the file they can take more than twice their size in memory.
+            // Commit earlier changes first, because their size in the file can be more than twice their size in memory.
             self.store.flush.commit_now().await.map_err(|_| Error::Stopped)?;
             let storage = Arc::clone(&self.store.storage);
             let reader = self.reader.clone();
@@ -139,7 +139,7 @@ impl MemberState {
             match fits.await {
                 Ok(Ok(true)) => Ok(guard),
                 Ok(Ok(false)) => Err(Error::NoSpace),
-                // The store cannot be read, and the member ends.
+                // The store cannot be read, so the member is stopping.
                 Ok(Err(_)) | Err(_) => Err(Error::Stopped),
             }
         };

@@ -1,15 +1,16 @@
-//! What the flusher does when the disk has no space for the database file. `raft/log.rs` has the same for the log.
+//! How the flusher handles a disk that has no space for the database file. `raft/log.rs` handles a full disk for the
+//! WAL.
 //!
 //! ```text
-//! a step finds no space ──> free_space: removals and checkpoints alone ──> the step again
-//!   └── again ──> new data is refused, by alarm NOSPACE; the step leaves less space free
-//!         └── again ──> deletions are refused too, see `deletions`; it leaves still less
-//!               └── again ──> pause, until the operator makes space
-//! recheck_space ──> there is space: deletions are taken again, and new data when the alarm is disarmed
+//! a step does not fit ──> free_space: commit only removals and checkpoints ──> retry the step
+//!   └── fails again ──> NOSPACE rejects new data; the step may use more of the reserved space
+//!         └── fails again ──> deletions are rejected too (see `deletions`); the step may use even more
+//!               └── fails again ──> pause until the operator frees space
+//! recheck_space ──> space is available: accept deletions again, and new data once the alarm is disarmed
 //! ```
-//! All entries of the log must still fit into the file. Otherwise the log could never be shortened. So each kind of
-//! change is refused while there is still space for the changes that were accepted before. Compactions are always
-//! accepted, because they make space.
+//! All entries in the WAL must still fit into the database file, or the WAL could never be truncated. Each kind of
+//! change is therefore rejected early, while there is still space for the changes that were already accepted.
+//! Compactions are always accepted, because they free space.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -56,8 +57,8 @@ impl Flusher {
         }
     }
 
-    /// Called when there was no space for a step. Makes space, or refuses further changes. After
-    /// that, the step is tried again.
+    /// Called when a step did not fit on the disk. Frees space if possible, and otherwise starts rejecting further
+    /// changes. The step is retried afterwards.
     pub(super) fn make_space(&mut self, error: &StorageError) -> Result<(), StorageError> {
         if self.free_space()? {
             return Ok(());
@@ -95,7 +96,7 @@ impl Flusher {
                 _ => break,
             }
         }
-        // This gives free pages back to the volume, where the log can use them too.
+        // As a side effect, this check returns free pages to the volume, where the WAL can use them too.
         self.member.store.storage.has_space_for(space::NEW_RECORDS_BYTES, Margin::Data)?;
         self.member.store.measure_file();
         if let Some(log) = self.member.store.log() {
@@ -118,7 +119,7 @@ impl Flusher {
         Ok(())
     }
 
-    /// Tells the raft thread how many tombstones fit into the file.
+    /// Tells the raft thread how many bytes of tombstones fit into the database file.
     pub(crate) fn measure_deletion_space(&self) -> Result<(), StorageError> {
         let space = self
             .member
@@ -133,7 +134,8 @@ impl Flusher {
     /// After the disk was full, checks whether deletions and new records fit again. The check runs once no removals are
     /// pending. Until there is space, the alarm is raised again whenever it is disarmed.
     pub(super) fn recheck_space(&mut self) -> Result<(), StorageError> {
-        // A client that waits for a physical compaction expects the freed space after it.
+        // Check immediately if a client is waiting for a physical compaction, because it expects the freed space to be
+        // available once it gets its response.
         let is_awaited = self.removals.is_due();
         let is_due = self.next_space_check <= clock::now() || is_awaited;
         let log_is_full = is_awaited && self.member.store.disk.log_is_full();

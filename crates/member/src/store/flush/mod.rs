@@ -1,17 +1,17 @@
-//! The flusher thread writes applied changes to the database file in large commits. After a checkpoint, the log can
-//! remove old files.
+//! The flusher thread writes applied changes to the database file in large commits. After a checkpoint, old WAL files
+//! can be removed.
 //!
 //! ```text
 //! apply ── changes of each batch ──> FlushQueue ── a step ──> flusher thread ──> Storage::commit
 //!                                                              │ visible: Event::Flushed
-//!                                                              └ durable: the log removes old files
+//!                                                              └ durable: old WAL files are removed
 //! ```
 //! Invariants:
-//! 1. A commit has all changes between two applied indexes, in log order.
-//! 2. Before a checkpoint at index A is durable, the log holds a synced commit index >= A.
-//! 3. The log is shortened only below a durable checkpoint.
-//! 4. The file loses a compacted record only when it has the newer records and the row of the compaction. The last
-//!    commit before a stop may do both.
+//! 1. A commit contains all changes between two applied indexes, in log order.
+//! 2. Before a checkpoint at index A is durable, the WAL holds a synced commit index >= A.
+//! 3. The WAL is truncated only below a durable checkpoint.
+//! 4. A compacted record is removed from the file only once the file contains the newer records and the compaction's
+//!    row. The last commit before shutdown may both write those and remove the record.
 //!
 //! When the disk is full, see `full_disk`.
 
@@ -41,7 +41,7 @@ use crate::store::database::flush_queue::{FlushStep, notify_committed};
 use crate::store::database::removals;
 use crate::store::database::removals::RecordRemovals;
 
-/// A checkpoint is due after this many removed records. Until then their space cannot be used again.
+/// A checkpoint is due after this many records have been removed. Their space cannot be reused until that checkpoint.
 const CHECKPOINT_REMOVED: usize = 100_000;
 /// A checkpoint is also due when the removed bytes reach the store's size divided by this, and at least
 /// [`REMOVED_BYTES_MIN`].
@@ -51,13 +51,15 @@ const REMOVED_BYTES_MIN: u64 = 1 << 20;
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(300);
 /// Checkpoint delay when a page count is due. Pages can be counted only at a checkpoint.
 const COUNT_DELAY: Duration = Duration::from_secs(1);
-/// Records that one commit removes on a full disk. Each may need another page until the next checkpoint.
+/// Number of records that one commit removes on a full disk. Each removal may occupy an additional page until the next
+/// checkpoint.
 const FULL_DISK_SLICE: usize = removals::SLICE / 8;
 
 /// The flusher thread.
 pub struct Flusher {
     member: Arc<MemberState>,
-    /// The last entry in the database file. It never goes back, and is at most the applied index.
+    /// The last entry whose changes are in the database file. Its index never decreases, and is at most the applied
+    /// index.
     applied: Applied,
     conf_state: Option<ConfState>,
     /// The WAL's byte count at the last checkpoint.
@@ -77,14 +79,14 @@ pub struct Flusher {
     idle_checkpoints: u32,
     /// On a full disk, the time of the next check for space.
     next_space_check: Instant,
-    /// After a step that found no space at all, the time of the next attempt.
+    /// The time of the next attempt, after a step did not fit even into the reserved space.
     paused_until: Option<Instant>,
     /// Set if the last commit left writes in memory for lack of disk space.
     has_backlog: bool,
 }
 
 impl Flusher {
-    /// Makes the flusher of a store that is at `applied`.
+    /// Creates the flusher for a store whose last applied entry is `applied`.
     pub fn new(member: Arc<MemberState>, applied: Applied, conf_state: Option<ConfState>) -> Self {
         member.raft.status.stored.store(applied.index, Ordering::Release);
         member.store.flush.compaction_stored(member.reader.compact_revision());
@@ -153,7 +155,7 @@ impl Flusher {
         Some(self.unsynced_since? + if is_soon { COUNT_DELAY } else { CHECKPOINT_DELAY })
     }
 
-    /// The time at which there is work even without new changes.
+    /// Returns the time at which the flusher has work to do even if no new changes arrive.
     fn next_deadline(&self) -> Option<Instant> {
         let removal_at = self.removals.is_due().then_some(self.next_removal);
         let watches_space = self.was_full()
@@ -188,7 +190,7 @@ impl Flusher {
             || self.lacks_space();
         let durability = if is_last || due { Durability::Checkpoint } else { Durability::Buffered };
         let should_continue = match self.commit(step, durability) {
-            // The next start applies the log again.
+            // Give up, because the member is stopping. The next startup replays these entries from the WAL.
             Err(StorageError::NoSpace { usable: true, .. })
                 if self.member.store.flush.is_stopping() =>
             {
@@ -230,8 +232,8 @@ impl Flusher {
         Ok(should_continue)
     }
 
-    /// Whether the records that were removed since the last checkpoint are worth a checkpoint. Without one, the file
-    /// would grow instead of using their pages.
+    /// Returns whether enough records have been removed since the last checkpoint to justify another checkpoint. Until
+    /// then, the file grows instead of reusing their pages.
     fn removals_need_checkpoint(&self) -> bool {
         if self.removed == 0 {
             return false;
@@ -250,9 +252,10 @@ impl Flusher {
         self.commit(step, Durability::Buffered)
     }
 
-    /// Puts the next slice of removals into the commit, if it is time for one.
+    /// Adds the next slice of removals to the commit, if a slice is due.
     fn take_removals(&mut self, step: &mut FlushStep, is_last: bool) {
-        // At a stop, the remaining records are left for the next start, which continues the compaction.
+        // At shutdown, remove records only if they fit into one slice. Otherwise the next startup continues the
+        // compaction.
         let due = match is_last {
             true => {
                 self.removals.add(std::mem::take(&mut step.dropped));
@@ -289,7 +292,7 @@ impl Flusher {
             notify_committed(step.committed);
             return Ok(true);
         }
-        // For invariant 2. If the raft thread has ended, the next start applies the log again.
+        // Sync the commit index to uphold invariant 2. If the raft thread has exited, the next startup replays the WAL.
         if durability == Durability::Checkpoint
             && !self.member.store.sync_commit(step.commit.applied.index)
         {
@@ -312,7 +315,7 @@ impl Flusher {
         if !step.commit.removed.is_empty() {
             self.next_removal = clock::now() + pace.next_delay(&self.member.raft.status);
         }
-        // For invariant 3.
+        // A commit that left writes in memory is not durable, so it must not truncate the WAL (invariant 3).
         self.has_backlog = self.member.store.storage.has_backlog();
         self.after_commit(step, if self.has_backlog { Durability::Buffered } else { durability });
         Ok(true)

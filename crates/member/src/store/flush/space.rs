@@ -1,4 +1,4 @@
-//! The free space on the volumes of the store and of the log, and how much of it may be used.
+//! The free space on the database volume and the WAL volume, and how much of that space may be used.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use crate::state::config::Config;
 use crate::state::member::MemberState;
 use crate::store::database::VolumeSizes;
 
-/// Between two checkpoints, the log may grow by the free space divided by this. The store's file grows by about as much
-/// at the same time.
+/// Between two checkpoints, the WAL may grow by the free space divided by this value. The database file grows by about
+/// the same amount during that time.
 const FREE_SPACE_DIVISOR: u64 = 8;
 /// Lower bound of the byte limit on queued records. It covers one commit being written and one being filled. On the
-/// smallest volumes, these fit into the space reserved for them; see [`Margin`](etched_storage::Margin).
+/// smallest volumes, these two commits fit into the reserved space; see [`Margin`](etched_storage::Margin).
 const WAITING_BYTES_MIN: u64 = 2 << 20;
 /// After a full disk, new records are accepted again when there is space for this many bytes of them.
 pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_MIN;
@@ -35,7 +35,8 @@ impl MemberState {
         available_bytes(self)
     }
 
-    /// Like [`Self::disk_available_bytes`], for network threads. While a mount hangs, this is the last known value.
+    /// Like [`Self::disk_available_bytes`], but safe to call on a network thread. If a file system hangs, returns the
+    /// last known value.
     pub fn recent_available_bytes(&self) -> u64 {
         let storage = Arc::clone(&self.store.storage);
         let wal_dir = self.config.wal_dir.clone();
@@ -47,7 +48,8 @@ impl MemberState {
 }
 
 /// Returns the number of WAL bytes after which a checkpoint is due. Only a checkpoint frees old WAL files and the space
-/// of removed records. When space is low, it therefore comes earlier than configured, though not with every commit.
+/// of removed records. When space is low, checkpoints therefore happen earlier than configured, though not with every
+/// commit.
 pub(super) fn checkpoint_log_bytes(config: &Config, left: u64) -> u64 {
     config.checkpoint_log_bytes.min((left / FREE_SPACE_DIVISOR).max(config.commit_bytes as u64))
 }

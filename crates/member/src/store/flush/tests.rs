@@ -19,10 +19,10 @@ use crate::state::member::MemberState;
 use crate::store::database::disk_state::FileState;
 use crate::testing;
 
-/// Keys of one request.
+/// Number of keys in one request.
 const KEYS: usize = 20_000;
-/// On a large volume, deletions leave 8 MiB free, and the last ones leave half of it. Each commit of removals needs one
-/// MiB.
+/// Enough free space for removals, but not for a large deletion. On a large volume, deletions must leave 8 MiB free,
+/// and the last deletions accepted on a full disk must leave 4 MiB. Each commit of removals needs 1 MiB.
 const SPACE_FOR_REMOVALS: u64 = 5 << 20;
 
 fn start(disk: &SimDisk) -> SteppedMember<SimDisk> {
@@ -130,7 +130,7 @@ fn a_put_that_another_members_alarm_refuses_raises_no_alarm_for_this_member() {
     };
     member.propose(RequestKind::Alarm, &alarm(AlarmAction::Activate)).expect("a working disk");
     let state = Arc::clone(&member.state);
-    // The file was full before, and its own alarm is disarmed.
+    // Simulate a member whose database file was full earlier, and whose own alarm has been disarmed.
     state.store.disk.on_commit_no_space();
     state.store.disk.set_records_fit(true);
     assert_eq!(state.check_quota(1), Err(Error::NoSpace));

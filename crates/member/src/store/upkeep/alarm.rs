@@ -27,10 +27,10 @@ const DISARM_DELAY: Duration = Duration::from_secs(5);
 /// The wait doubles, up to this time, whenever the alarm returns before the store has grown by [`PROGRESS_BYTES`].
 const DISARM_DELAY_MAX: Duration = Duration::from_secs(600);
 const PROGRESS_BYTES: u64 = 256 << 10;
-/// At least the quota divided by this must be free.
+/// The alarm is disarmed only if the free quota is at least the quota divided by this value.
 const FREE_QUOTA_DIVISOR: u64 = 10;
-/// This many bytes of new records must fit on the disk. On a small volume, the usable space divided by [`FREE_DISK_DIVISOR`] is
-/// enough.
+/// The alarm is disarmed only if this many bytes of new records fit on the disk. On a small volume, the usable space
+/// divided by [`FREE_DISK_DIVISOR`] is enough.
 const DISK_BYTES: u64 = 64 << 20;
 const FREE_DISK_DIVISOR: u64 = 8;
 
@@ -82,7 +82,7 @@ pub(crate) async fn run(
     {
         store.own_alarm.resume();
     }
-    // Without the gate the file is still kept up to date, for a later start with the gate.
+    // The marker file is kept up to date even if the gate is disabled, because a later start may enable the gate.
     let is_on = config.has(GATE);
     let mut countdown = Countdown::new();
     let mut was_own = false;
@@ -90,7 +90,7 @@ pub(crate) async fn run(
         let raised = proposer.alarm_raised();
         let is_own = store.own_alarm.is_own(is_active(), clock::now());
         if is_own != is_noted {
-            // After an error, the next round tries again.
+            // If the update fails, the next iteration retries it.
             is_noted ^= set_own_marker(threads, &paths, is_own).await;
         }
         if !std::mem::replace(&mut was_own, is_own) && is_own {
@@ -163,7 +163,7 @@ async fn disarm_own(
 }
 
 /// Returns how much of the quota must be free to disarm the alarm. In a small store, a single request can need more
-/// than the usual share.
+/// than the usual fraction of the quota.
 pub(super) fn required_free_quota(quota: u64, request_bytes_max: u64) -> u64 {
     (quota / FREE_QUOTA_DIVISOR).max(request_bytes_max.min(quota / 2))
 }

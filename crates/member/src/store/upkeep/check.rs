@@ -15,9 +15,9 @@ use crate::store::database::Store;
 
 /// Time between the end of a check and the next one.
 const INTERVAL: Duration = Duration::from_hours(24);
-/// Bytes of one slice. Commits wait while it is read.
+/// Bytes read per slice. Commits are blocked while a slice is being read.
 const SLICE_BYTES: usize = 1 << 20;
-/// The shortest pause after a slice. So the check reads at most 50 MiB a second.
+/// Minimum pause after a slice, which limits the check to 50 MiB per second.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 pub(crate) async fn run(

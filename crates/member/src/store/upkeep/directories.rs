@@ -1,5 +1,6 @@
-//! Stops a member whose directories were deleted, moved, or hidden by a mount. Its open files still take writes, but the next
-//! start would not find them. etcd notices this within 30 s, when it looks for old files.
+//! Stops a member whose directories were deleted, moved, or hidden by a mount. Writes to its open files would still
+//! succeed, but the next startup would not find those files. etcd detects this within 30 seconds, when it looks for old
+//! files.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,10 +14,11 @@ use crate::state::background::Threads;
 use crate::state::clock::JobTicker;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The member stops after this many misses in a row. `kubeadm reset` deletes the directory shortly before it stops the member.
+/// The member stops after a directory has been missing in this many consecutive checks. The delay is needed because
+/// `kubeadm reset` deletes the directory shortly before it stops the member.
 const MISSES_MAX: u32 = 6;
 
-/// Returns when the member must stop.
+/// Checks the directories periodically, and returns the fatal error once the member must stop.
 pub(crate) async fn run(rounds: JobTicker, paths: Paths, threads: &Threads) -> Fatal {
     // The files of a simulated member are not in the file system.
     #[cfg(any(test, feature = "testing"))]

@@ -16,7 +16,8 @@ use crate::state::gate::Gate;
 use crate::store::database::Store;
 
 const GATE: Gate = Gate::CompactNearQuota;
-/// The quota is divided into this many steps. Reaching any step but the first causes a warning.
+/// The quota is divided into this many equal steps. A warning is logged each time the store's size reaches another
+/// step, except for the first step.
 const STEPS: u64 = 8;
 /// For this long after a compaction, the store is assumed to be compacted regularly.
 const COMPACTED_RECENTLY: Duration = Duration::from_hours(24);
@@ -26,7 +27,7 @@ const WHAT_TO_DO: &str = "set --auto-compaction-retention, for example to 8h, or
 /// Decides when to warn.
 #[derive(Debug)]
 struct Growth {
-    /// The time and the bytes in use at the last step of the quota, or at the start.
+    /// The time and the bytes in use when the store last reached a step, or when the measurement began.
     last: (Instant, u64),
     compact_revision: i64,
     /// When the compact revision last changed.
@@ -92,7 +93,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns once the records are removed, so that the next check sees the new size.
+/// Compacts the store if a compaction is due. Returns only once the records are removed, so that the next check sees
+/// the new size.
 async fn compact_if_due(
     schedule: &mut Schedule,
     store: &Store,
@@ -106,7 +108,7 @@ async fn compact_if_due(
         current_revision: reader.current_revision(),
     };
     let Some(revision) = schedule.next_step(clock::now(), sample) else { return };
-    tracing::warn!(revision, "the store is near its quota; compacting the oldest revisions");
+    tracing::warn!(revision, "the database is near its quota; compacting the oldest revisions");
     match proposer.compact(CompactionRequest { revision, physical: true }).await {
         Ok(()) => schedule.record_step(sample, revision, store.live_bytes()),
         Err(error) => {

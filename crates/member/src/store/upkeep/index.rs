@@ -20,14 +20,14 @@ use crate::store::database::Store;
 const STORE_BYTES_MIN: u64 = 256 << 20;
 /// The index is saved again when the changed bytes reach the store's size divided by this.
 const CHANGED_BYTES_DIVISOR: u64 = 16;
-/// Startup has to read the changed bytes. The index is therefore also saved once they reach this multiple of its size,
-/// but at least [`STORE_BYTES_MIN`].
+/// Startup has to read all records that changed since the index was saved. The index is therefore also saved once the
+/// changed bytes reach this multiple of the index's size, or [`STORE_BYTES_MIN`] if that is more.
 const CHANGED_BYTES_FACTOR: u64 = 16;
 /// An index is discarded if it exceeds the store's size divided by this, as it does with long keys and short values.
 const INDEX_BYTES_DIVISOR: u64 = 4;
 /// No index is kept while the free quota is below the quota divided by this.
 const FREE_QUOTA_DIVISOR: u64 = 10;
-/// Usual bytes of a change in the index.
+/// Typical size of one key change in the saved index, in bytes.
 const CHANGE_BYTES: u64 = 32;
 /// Chosen so that a block and its row header fill 16 pages.
 const BLOCK_BYTES: usize = (64 << 10) - 32;
@@ -35,7 +35,7 @@ const BLOCK_BYTES: usize = (64 << 10) - 32;
 const STEP_BLOCKS: usize = 8;
 /// The pause after a save.
 const SAVE_COOLDOWN: Duration = Duration::from_secs(10);
-/// Delay after the index was abandoned. It repeats until the store changes or more disk space is available.
+/// Delay after a save was abandoned. The delay is repeated until the store changes or more disk space is available.
 const RETRY_INTERVAL: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +44,8 @@ pub(crate) enum Job {
     Discard,
 }
 
-/// The job that is due for a store of `store_bytes` and `records`. `fits` returns whether a given number of additional
-/// bytes fits.
+/// Returns the job that is due for a store with `store_bytes` bytes and `records` records. `fits` returns whether there
+/// is space for a given number of additional bytes.
 fn due_job(
     index: IndexStatus,
     store_bytes: u64,
@@ -121,7 +121,8 @@ fn store_bytes(store: &Store) -> u64 {
     store.file_sizes.measured().live_bytes
 }
 
-/// Whether `bytes` fit with a reserve, so that an index does not trigger the NOSPACE alarm.
+/// Returns whether `bytes` more bytes fit while leaving part of the quota free, so that a saved index does not trigger
+/// the NOSPACE alarm.
 fn has_space_for(store: &Store, bytes: u64) -> bool {
     let reserve = store.quota_bytes.unwrap_or_default() / FREE_QUOTA_DIVISOR;
     !store.is_near_quota(bytes + reserve) && !store.disk.lacks_space()
@@ -163,7 +164,7 @@ pub(crate) fn run_job(
     // Remove any blocks left behind by an interrupted save.
     remove_stale(store, &mut writer, pause)?;
     let mut outcome = (job == Job::Save).then_some(Outcome::Saved);
-    // The size of a first index is not known, so it is measured before anything is written.
+    // The size of the first index is unknown, so a dry run measures it before anything is written.
     let is_first = store.storage.index_status().changed_bytes.is_none();
     for writes in [false, true] {
         if outcome == Some(Outcome::Saved) && (writes || is_first) {

@@ -1,17 +1,18 @@
-//! The upkeep that an operator does for etcd: a member does it itself.
+//! Automatic maintenance. A member performs these jobs itself, whereas etcd leaves them to an operator.
 //!
 //! | module | job |
 //! | --- | --- |
 //! | `alarm` | disarms NOSPACE when there is space again, or when its member is removed |
 //! | `shrink` | defragments a file that is mostly unused |
-//! | `history` | warns of a store that nobody compacts, and with a gate compacts it near the quota |
+//! | `history` | warns if the store is never compacted; with a gate, compacts the store near its quota |
 //! | `near_quota` | decides when and how far `history` compacts |
 //! | `index` | saves the key index of a large store, for a fast start |
 //! | `preload` | reads the file into a cold page cache |
 //! | `check` | reads the whole file to find damage |
 //! | `directories` | stops the member if its directories are gone |
 //!
-//! Each job decides from times and sizes that it is given. It changes replicated state only by etcd's ordinary entries.
+//! Each job makes its decisions from the times and sizes passed to it. Jobs change the replicated state only through
+//! ordinary etcd log entries.
 
 pub(crate) mod alarm;
 pub(crate) mod check;
@@ -24,7 +25,8 @@ pub(crate) mod shrink;
 
 use crate::state::background::Threads;
 
-/// Runs `work`, which may wait for the disk, on another thread with a copy of `handle`. None if there is no thread for it.
+/// Runs `work`, which may block on the disk, on another thread with a clone of `handle`. Returns `None` if the thread
+/// cannot be started.
 async fn on_thread<H: Clone + Send + 'static, T: Send + 'static>(
     threads: &Threads,
     handle: &H,

@@ -1,20 +1,21 @@
 //! Decides when the gate `CompactNearQuota` compacts, and up to which revision.
 //!
-//! A round compacts in steps towards the revision at which it began, and ends as soon as the store has space.
+//! Compaction runs in rounds. A round compacts in steps towards the revision that was current when the round began, and
+//! ends as soon as the store has enough space.
 //!
-//! | | a step removes | if the round ends without space, the next one waits |
+//! | usage | each step removes | if the round frees too little, the next round waits |
 //! | --- | --- | --- |
-//! | over 80 % of the quota | a quarter of the revisions, rounded down | until half of the remaining quota is used too |
-//! | during NOSPACE | half of them, rounded up, so that a final bulk deletion is compacted too | for a time that doubles |
+//! | over 80 % of the quota | a quarter of the revisions, rounded down | until half of the free quota has been used |
+//! | during NOSPACE | half, rounded up, so that a final bulk deletion is compacted too | for an exponential backoff |
 //!
-//! The first round also ends at the first step that frees little. Later rounds end once usage is below the size at which
-//! they began. So a store that is mostly live data keeps as much history as fits below that size.
+//! The first round also ends as soon as a step frees little space. Later rounds end once usage is below the size at
+//! which they began. A store that is mostly live data therefore retains as much history as fits below that size.
 
 use std::time::{Duration, Instant};
 
 use super::alarm;
 
-/// The store is near its quota while less than the quota divided by this is free.
+/// The store is near its quota while the free quota is less than the quota divided by this value.
 const FREE_QUOTA_DIVISOR: u64 = 5;
 /// A step counts as ineffective if it frees less than the quota divided by this value.
 const LITTLE_DIVISOR: u64 = 100;
@@ -40,9 +41,10 @@ pub(super) struct Schedule {
     full_bytes: u64,
     /// Without NOSPACE, a round runs only at or above this size.
     threshold: u64,
-    /// The revision at which the current round began.
+    /// The revision that was current when this round began. The round compacts towards it.
     goal: Option<i64>,
-    /// The revision of the last step. A compaction can end below it, see [`crate::store::compaction`].
+    /// The revision requested by the last step. The actual compact revision can be lower; see
+    /// [`crate::store::compaction`].
     requested: i64,
     not_before: Option<Instant>,
     backoff: Duration,
@@ -145,7 +147,7 @@ mod tests {
     }
 
     impl Model {
-        /// A store whose 1,000 revisions have each created a key.
+        /// Creates a store with 1,000 revisions, each of which created a key.
         fn new(used_bytes: u64, has_nospace_alarm: bool) -> Self {
             let sample = Sample {
                 used_bytes,
@@ -163,7 +165,7 @@ mod tests {
             self.garbage.push((self.sample.current_revision, replaced));
         }
 
-        /// Lets a second pass. Returns whether there was a compaction.
+        /// Advances the time by one second. Returns whether a compaction ran.
         fn tick(&mut self) -> bool {
             self.now += Duration::from_secs(1);
             let before = self.sample;

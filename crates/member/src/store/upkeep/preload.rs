@@ -12,7 +12,7 @@ use crate::store::database::Store;
 
 /// Minimum store size for a preload. A smaller store has already been read in full at startup.
 const STORE_BYTES_MIN: u64 = 8 << 20;
-/// From this mean record size on, reading records individually is about as fast as a sequential read.
+/// At or above this mean record size, reading records individually is about as fast as a sequential read.
 const LARGE_RECORD_BYTES: u64 = 16 << 10;
 
 pub(crate) async fn run(store: &Arc<Store>, threads: &Threads) {
@@ -28,7 +28,7 @@ fn preload(store: &Store) {
         return;
     }
     let bytes = store.storage.preload(cache_bytes, || !store.flush.is_stopping());
-    tracing::info!(bytes, took = ?began.elapsed(), "read the store's file into the page cache");
+    tracing::info!(bytes, took = ?began.elapsed(), "read the database file into the page cache");
 }
 
 /// Returns whether preloading helps. If records are large, preloading only part of the file would compete with range

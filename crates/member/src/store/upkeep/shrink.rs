@@ -1,7 +1,7 @@
 //! Defragments the database file when much of it is unused, and new data will not need that space soon.
 //!
-//! A compaction frees space on all members at the same time. So each member waits for a time slot that follows from its
-//! position in the member list, which needs no messages.
+//! A compaction frees space on all members at the same time. To stagger their defragmentations without exchanging
+//! messages, the members wait for time slots that are derived from their positions in the member list.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,14 +35,14 @@ const BACKOFF_MAX: Duration = Duration::from_hours(24);
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     file_bytes: u64,
-    /// Bytes that a copy needs.
+    /// The size in bytes that a defragmented copy of the file would have.
     live_bytes: u64,
     quota_bytes: Option<u64>,
     /// The number of members with an earlier slot.
     rank: u32,
 }
 
-/// Decides when a copy is due.
+/// Decides when a defragmentation is due.
 #[derive(Debug)]
 struct Schedule {
     /// The time since which enough space has been unused, the minimum size of the rows since then, and their largest
@@ -58,7 +58,7 @@ impl Schedule {
     fn is_due(&mut self, now: Instant, sample: Sample) -> bool {
         let Sample { file_bytes, live_bytes, quota_bytes, rank } = sample;
         let unused = file_bytes.saturating_sub(live_bytes);
-        // Near the quota, a smaller gain is worth a copy.
+        // Near the quota, a smaller gain justifies a defragmentation.
         let is_large = quota_bytes.is_some_and(|quota| file_bytes > quota - quota / 10);
         if unused < UNUSED_BYTES_MIN.max(live_bytes / if is_large { 4 } else { 2 }) {
             self.waiting = None;
@@ -120,10 +120,11 @@ pub(crate) async fn run(
                 retry = BACKOFF_MIN;
                 continue;
             }
-            // On some file systems, a file takes much more space than its pages.
+            // The copy freed little or nothing, so back off. On some file systems, a file takes much more space than
+            // its pages.
             Ok(()) => {}
             Err(Error::Stopped) => return,
-            Err(error) => tracing::warn!(error = %error, "failed to shrink the store's file"),
+            Err(error) => tracing::warn!(error = %error, "failed to shrink the database file"),
         }
         tokio::time::sleep(retry).await;
         retry = BACKOFF_MAX.min(4 * retry);
