@@ -140,8 +140,8 @@ impl Connection {
     }
 }
 
-/// Serves one connection on this thread, until it ends or the server stops. `before_body` sees the head of each request
-/// that hyper serves, so that the caller can adjust the socket.
+/// Serves one connection on this thread, until the connection ends or the server stops. For each request that hyper
+/// serves, `before_body` is called before the body is read, so that the caller can adjust the socket options.
 pub async fn serve<S>(
     api: Arc<Api>,
     connection: Connection,
@@ -216,8 +216,9 @@ where
     tokio::time::timeout(drain_timeout(&api, false), rest).await.unwrap_or(Ok(()))
 }
 
-/// Delays the HTTP/2 handshake while gRPC clients should use other members, as etcd does before it has joined. A client
-/// that sends a request anyway has chosen this member, and is served. Returns false if the client disconnected.
+/// Delays the HTTP/2 handshake while gRPC clients should use other members, as etcd does before it has joined its
+/// cluster. A client that sends a request without waiting for the handshake has chosen this member deliberately, so the
+/// delay ends. Returns false if the client disconnected.
 async fn hold_handshake<S: AsyncRead + Unpin>(
     api: &Api,
     socket: &gather_writes::BufferedSocket<S>,
@@ -284,9 +285,9 @@ where
     }
 }
 
-/// Returns how long in-flight requests may run when the server stops. As in etcd, client requests get the usual
-/// timeout. Peer requests get a short one. So do all requests when the member restarts on a snapshot, because no client
-/// is served until the restart.
+/// Returns how long in-flight requests may run when the server stops. As in etcd, client requests are allowed the
+/// request timeout. Peer requests are allowed only a short timeout. The short timeout applies to all requests when the
+/// member restarts to install a snapshot, because no client is served until the restart is complete.
 fn drain_timeout(api: &Api, is_peer: bool) -> Duration {
     match is_peer || api.member.lifecycle.phase().stop_reason() == Some(StopReason::Snapshot) {
         true => SHORT_DRAIN_TIMEOUT,

@@ -1,4 +1,4 @@
-//! The in-memory state that clients rely on, and that a member keeps when it restarts on a snapshot.
+//! The in-memory state that clients rely on, and that a member preserves when it restarts to install a snapshot.
 //!
 //! Other restarts discard this state, because it may come from damaged data.
 
@@ -16,11 +16,11 @@ pub struct KeptState {
     tokens: KeptTokens,
     /// The keys of failed Lock and Campaign calls that have not been deleted yet.
     held_keys: Arc<HeldKeys>,
-    /// Whether the member was published. If so, it accepts clients again immediately, because under load it might never
-    /// catch up with a new publish proposal.
+    /// Whether the member had published its name and URLs to the cluster. If so, it accepts clients immediately after
+    /// the restart, because under load it might never catch up far enough to apply a new publish proposal.
     is_published: bool,
     taken_at: Instant,
-    /// The previous run's clock reading at `taken_at`.
+    /// The member's uptime at `taken_at`, before the restart.
     uptime: Duration,
 }
 
@@ -32,8 +32,8 @@ impl KeptState {
         Self { tokens, held_keys, is_published, taken_at: clock::now(), uptime: member.now() }
     }
 
-    /// Restores the state into a member that has replayed its log but has not started its raft thread. Returns the held
-    /// keys, which the new lock and election services need.
+    /// Restores the state into a member that has replayed its log but has not started its raft thread. Returns the lock
+    /// and election keys that still have to be deleted, which the new services need.
     pub fn restore(self, member: &MemberState) -> Arc<HeldKeys> {
         let later = (self.uptime + clock::since(self.taken_at)).saturating_sub(member.now());
         member.auth.restore_tokens(self.tokens, later);

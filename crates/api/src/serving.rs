@@ -18,9 +18,9 @@ const QUORUM_WAIT: Duration = Duration::from_millis(1500);
 /// still receive their error.
 const LOCKS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Completes once the member is published. A restarted member that finds no leader instead opens its port after a short
-/// wait, to serve requests that need no quorum. [`etched_member::start::visibility`] decides whether such a member is
-/// visible to gRPC clients.
+/// Completes once the member has published its name and URLs to the cluster. For a restarted member that finds no
+/// leader, this completes after a short wait instead, so that the member can serve requests that need no quorum.
+/// [`etched_member::start::visibility`] decides whether such a member is visible to gRPC clients.
 pub async fn until_port_opens(member: &MemberState, is_restart: bool) {
     let lifecycle = &member.lifecycle;
     let may_serve_alone = is_restart && publish::may_serve_without_quorum(member);
@@ -30,8 +30,8 @@ pub async fn until_port_opens(member: &MemberState, is_restart: bool) {
     }
     lifecycle.wait_for(Phase::accepts_clients).await;
     if lifecycle.is_published() {
-        // After a restart on a snapshot, raft has not heard from the leader yet, so calls that require a leader would
-        // fail permanently.
+        // After a restart to install a snapshot, raft has not heard from the leader yet. Wait for a leader, because
+        // calls that require one would otherwise fail permanently.
         let has_leader = member.raft.until_leader_is_not(None);
         let _ = tokio::time::timeout(member.config.request_timeout(), has_leader).await;
     }
@@ -73,8 +73,9 @@ async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration
 }
 
 /// Delays shutdown for pending Lock calls, because most locks are held briefly and clients do not retry a failed Lock.
-/// Campaign calls do not delay shutdown, because an elected client keeps its role for a long time. This member accepts
-/// no new calls, so waiting helps only while it follows a leader that can commit the Unlock.
+/// Campaign calls do not delay shutdown, because an elected client stays the leader for a long time. This member
+/// accepts no new calls, so the Unlock must arrive through another member. Waiting therefore helps only while this
+/// member follows a leader that can commit the Unlock.
 async fn wait_for_locks(
     member: &MemberState,
     locking: &watch::Sender<()>,

@@ -1,4 +1,4 @@
-//! A spill file for responses and events whose clients read slowly while other requests need the memory.
+//! A temporary file that holds responses and watch events for slow clients when other requests need the memory.
 //!
 //! All responses of a member share the file, so they need only one descriptor. The file is unlinked, so a crash leaves
 //! nothing behind. On Linux, the blocks of a finished response are returned to the file system. The file is closed when
@@ -21,13 +21,14 @@ use parking_lot::Mutex;
 const BLOCK: usize = 64 << 10;
 /// The file does not grow beyond this size.
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// The file does not grow if the free disk space would fall below this, or below the used size of the file.
+/// The free disk space that the file must leave. If the file's used size is larger than this, it must leave that much
+/// instead.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// A handle to the member's spill file, which is created on first use.
 #[derive(Debug, Clone)]
 pub(crate) struct SpillFile {
-    /// Weak, because the member's watch hub has a clone of this.
+    /// A weak reference, to avoid a cycle: the member's watch hub holds a clone of this handle.
     member: Weak<MemberState>,
     open: Arc<Mutex<Weak<OpenFile>>>,
 }
@@ -49,7 +50,7 @@ struct BlockAllocator {
 #[derive(Debug)]
 struct Spilled {
     open: Arc<OpenFile>,
-    /// In ascending order.
+    /// The file offsets of the blocks, in ascending order.
     blocks: Vec<u64>,
     bytes: usize,
 }
@@ -105,7 +106,8 @@ impl OpenFile {
         Ok(spilled)
     }
 
-    /// Punches the holes before it marks the blocks as free. Otherwise a hole could erase another response.
+    /// Frees `blocks`. The holes are punched before the blocks are marked as free. Otherwise another response could
+    /// reuse a block, and then be erased by the hole.
     fn release(&self, mut blocks: Vec<u64>) {
         #[cfg(target_os = "linux")]
         for run in blocks.chunk_by(|block, next| block + BLOCK as u64 == *next) {

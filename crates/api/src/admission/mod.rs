@@ -1,11 +1,11 @@
-//! Fair admission of callers to proposals, to the read pool, and to memory.
+//! Shares three resources fairly among callers: raft proposals, the read thread pool, and memory.
 //!
 //! ```text
-//! call ──CallContext: user or connection──> FairSemaphore::acquire ──waits in the FairQueue──> Permit, until it is dropped
+//! call ──caller ID (user or connection)──> FairSemaphore::acquire ──waits in FairQueue──> Permit (held until drop)
 //! ```
 //! Each of the three resources has its own queue and [`AdmissionPolicy`]. A write is admitted before it is proposed, on
-//! the member that the client called. Admission therefore does not affect apply, and followers also forward proposals
-//! in fair order. Lease renewals, health checks and peer traffic need no permit.
+//! the member that the client called. Admission therefore does not affect the applying of entries, and followers also
+//! forward proposals in fair order. Lease renewals, health checks and peer traffic need no permit.
 
 mod queue;
 pub(crate) mod writes;
@@ -43,7 +43,7 @@ impl<R: AdmissionPolicy> FairSemaphore<R> {
         self.0.lock().used(caller)
     }
 
-    /// The capacity in use, plus one for each waiting request.
+    /// Returns the capacity in use plus the number of waiting requests. The result is zero if the semaphore is idle.
     pub(crate) fn load(&self) -> usize {
         let queue = self.0.lock();
         queue.used(CallerId::Connection(0)).total + queue.waiting()

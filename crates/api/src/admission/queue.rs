@@ -5,8 +5,9 @@
 //! from a quiet caller therefore overtakes a busy caller's backlog. An expensive request is not starved, because
 //! virtual time keeps advancing.
 //!
-//! A request waits, is admitted, and then runs. It starts only after its caller's earlier requests have started, so the
-//! order does not depend on which task wakes first. This module uses no lock and no clock.
+//! A request passes through three states: waiting, admitted and running. It starts running only after all earlier
+//! requests from the same caller have started, so the order does not depend on which task wakes first. This module uses
+//! no lock and no clock.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::task::Waker;
@@ -89,7 +90,8 @@ struct Caller {
     position: Option<Position>,
 }
 
-/// The tag and number of the first waiting request of a caller.
+/// A caller's position in the queue: the virtual finish time and sequence number of its first waiting request, and the
+/// caller's ID.
 type Position = (u64, u64, CallerId);
 
 /// A weighted fair queue. The module documentation describes the order of service.
@@ -163,8 +165,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         self.last_number
     }
 
-    /// Starts a request if it is admitted and is its caller's first. Otherwise registers `waker` to be woken when that
-    /// may have changed.
+    /// Starts a request if it has been admitted and no earlier request from the same caller is still queued. Otherwise
+    /// registers `waker`, which is woken when the request may be able to start.
     pub(super) fn poll(&mut self, id: CallerId, number: u64, waker: &Waker) -> Option<Admission> {
         let (caller, at) = self.find(id, number);
         let Some(admission) = caller.requests[at].admission.filter(|_| at == 0) else {
@@ -258,7 +260,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
         None
     }
 
-    /// Tags the caller's first waiting request if it is untagged, or removes the caller if it has no requests.
+    /// Computes the virtual finish time of the caller's first waiting request, if it has none yet. Removes the caller
+    /// if it has no requests left.
     fn update(&mut self, id: CallerId) {
         let caller = self.callers.get_mut(&id).expect("it had a request");
         match caller.requests.get(caller.admitted) {
@@ -279,7 +282,8 @@ impl<R: AdmissionPolicy> FairQueue<R> {
 }
 
 impl Caller {
-    /// Wakes the first request if it is admitted, because it may have been polled before it reached the front.
+    /// Wakes the caller's first queued request if it has been admitted. Its task may have polled it while an earlier
+    /// request was still ahead of it.
     fn wake_first(&mut self) {
         let first = self.requests.front_mut().filter(|request| request.admission.is_some());
         if let Some(waker) = first.and_then(|request| request.waker.take()) {

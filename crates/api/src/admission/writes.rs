@@ -1,17 +1,19 @@
 //! Limits the work of the proposals in flight, so that a new proposal never queues behind a large backlog.
 //!
 //! ```text
-//! few small writes of a caller ─────────────────────────┐
-//! all others ──> fair queue ──while the window is open──┴──> member: log, replication, apply ──> outcome
+//! a caller's first few small writes ───────────────────────┐
+//! all other writes ──> fair queue ──while window has room──┴──> member: log, replicate, apply ──> outcome
 //! ```
 //!
-//! The window admits [`WINDOW`] of work. With a slow disk or distant peers, a write can take longer than
-//! [`WINDOW_TIME`] even without load. The window then grows in proportion, because it would otherwise cap write
-//! throughput. This latency is measured on a write that finds the window empty. A window that is always full is drained
-//! periodically to take the measurement.
+//! The window is the limit on the total work of the proposals in flight. Its base size is [`WINDOW`]. With a slow disk
+//! or distant peers, a write can take longer than [`WINDOW_TIME`] even without load. The window then grows in
+//! proportion, because it would otherwise cap write throughput. This latency is measured on a write that is admitted
+//! while the window is empty. A window that is always full is drained periodically so that the measurement can be
+//! taken.
 //!
-//! A write waits for as long as other writes succeed, or until its client gives up. If none succeeds, it fails after
-//! the request timeout, as in etcd. All of its waits count towards that timeout, including waits for memory.
+//! A queued write keeps waiting for as long as other writes succeed, or until its client gives up. If no write
+//! succeeds, the queued write fails after the request timeout, as in etcd. All the time that it spends waiting counts
+//! towards that timeout, including waits for memory.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -60,7 +62,7 @@ pub(crate) struct Window {
     was_full: bool,
     next_measurement: Instant,
     last_outcome: Instant,
-    /// The time at which a write found the window empty. Cleared when a write completes.
+    /// The time at which a write arrived while the window was empty. Cleared when any write completes.
     busy_since: Option<Instant>,
 }
 
@@ -91,13 +93,13 @@ impl Window {
         self.was_full && Instant::now() >= self.next_measurement
     }
 
-    /// Records the completion of a write. `was_first` is true if the write found the window empty.
+    /// Records the completion of a write. `was_first` is true if the window was empty when the write was admitted.
     fn record_outcome(&mut self, cost: usize, was_first: bool, began: Instant) {
         self.last_outcome = Instant::now();
         self.busy_since = None;
         let took = self.last_outcome - began;
-        // If the window filled up, the first write was batched with the others, so it does not show the unloaded
-        // latency.
+        // If the window filled up, the first write was batched with later writes, so its duration does not reflect the
+        // latency without load.
         if was_first && (!self.was_full || self.is_measurement_due()) {
             self.was_full = false;
             self.next_measurement =
@@ -275,8 +277,9 @@ struct ProposalGuard<'a> {
 }
 
 impl Drop for ProposalGuard<'_> {
-    /// The client no longer waits, but the proposal may still be in flight. So the permit is held until the member has
-    /// processed it. Otherwise clients with short deadlines could have any number of proposals in flight.
+    /// Runs when the client has stopped waiting. The proposal may still be in flight, so the permit is held until the
+    /// member has processed the proposal. Otherwise clients with short deadlines could have any number of proposals in
+    /// flight.
     fn drop(&mut self) {
         let Some(permit) = self.permit.take().filter(|permit| permit.size() > 0) else { return };
         let member = Arc::clone(self.member);

@@ -1,14 +1,14 @@
 //! Drops a delayed write from an HTTP/1 client that has closed its connection.
 //!
-//! The server cannot distinguish such a client from one that has only half-closed and is still waiting, as `nc -N`
-//! does. The decision therefore depends on the member's state. A write that can be proposed promptly runs. A delayed
-//! write is dropped: its client may have timed out and failed over to another member, and the write would undo the
-//! client's later changes.
+//! The server cannot distinguish such a client from a client that has only half-closed the connection and is still
+//! waiting for the response, as `nc -N` does. The decision therefore depends on the member's state. A write that can be
+//! proposed promptly is executed. A delayed write is dropped: its client may have timed out and failed over to another
+//! member, and the write would overwrite the client's later changes.
 //!
 //! | the write is delayed if | because |
 //! | --- | --- |
-//! | the process has just been paused | the request may have waited in its socket |
-//! | its token is from an entry that is not applied here | it waits until the member has caught up |
+//! | the process has just resumed from a pause | the request may have waited in the socket buffer |
+//! | its auth token was issued by an entry that this member has not applied | it waits until the member catches up |
 //! | there is no leader, or the leader changes | it waits for the next leader, and is then proposed again |
 
 use std::future::poll_fn;

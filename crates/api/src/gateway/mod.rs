@@ -1,19 +1,20 @@
 //! The JSON gateway: `/v3/...` on the client port.
 //!
 //! ```text
-//! HTTP body ──JsonSplitter──> JSON values ──json::decode──> a gRPC request made here ──> v3rpc::serve
-//! HTTP body <──lines or one object <──json::Encoder <── gRPC response, message by message <──┘
+//! HTTP body ──JsonSplitter──> JSON values ──json::decode──> in-process gRPC request ──> v3rpc::serve
+//! HTTP body <──JSON lines or object <──json::Encoder <── gRPC response, message by message <──┘
 //! ```
 //!
 //! As in etcd, the gateway is a gRPC client of the local server. Authentication, quota, metrics, timeouts and limits
-//! therefore apply as they do to any client. A new method needs only a row in [`routes`]; without one it is
-//! Unimplemented.
+//! therefore apply as they do to any client. To expose a new method, add a row to the table in [`routes`]. A method
+//! without a row is not served.
 //!
-//! A unary response is one JSON object with a content length. A large one is sent in chunks while it is read. A
-//! streaming response has one `{"result":...}` line per message, and may end with an `{"error":...}` line. Only the
-//! current message of a stream is held in memory, and [`request::JSON_SIZE_FACTOR`] bounds the memory of a request.
+//! A unary response is one JSON object with a content length. A large unary response is instead sent in chunks while it
+//! is being read. A streaming response has one `{"result":...}` line per message, and may end with an `{"error":...}`
+//! line. Only the current message of a stream is held in memory, and [`request::JSON_SIZE_FACTOR`] bounds the memory of
+//! a request.
 //!
-//! `http/websocket.rs` converts WebSockets on these paths into such requests.
+//! `http/websocket.rs` converts WebSocket connections on these paths into gateway requests.
 
 mod call_metadata;
 mod departed;

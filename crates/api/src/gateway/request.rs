@@ -18,8 +18,8 @@ use crate::v3rpc::call::intake::RequestMemory;
 use etched_net::grpc::{self, ChunkSource, ReceiveProgress};
 use etched_net::origin::CallContext;
 
-/// A JSON value may be this many times as long as the largest message. Base64 needs a third more, and the rest is for
-/// names, white space and escapes.
+/// Maximum size of a JSON value, as a multiple of the maximum gRPC message size. Base64 adds a third, and the rest
+/// allows for field names, white space and escapes.
 pub(super) const JSON_SIZE_FACTOR: usize = 8;
 
 /// How long a call waits for the request body to end after its message has arrived.
@@ -56,7 +56,7 @@ pub(super) async fn read_unary(
     let arrival = ReceiveProgress { expected: wire.len() + 1, received: wire.len() };
     std::future::poll_fn(|cx| intake.poll(cx, api, origin, is_queued, arrival)).await?;
     if !texts.body.is_endless() {
-        // A client that never ends its request still gets its response, but loses the connection.
+        // A client that never finishes its request body still receives the response, but its connection is closed.
         let mut drained = pin!(tokio::time::timeout(DRAIN_TIMEOUT, texts.drain()));
         std::future::poll_fn(|cx| {
             ready!(intake.poll(cx, api, origin, is_queued, arrival))?;
@@ -191,8 +191,8 @@ impl JsonSplitter {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
                 Some(Err(_)) => {
-                    // A half-close in the middle of a value counts as a disconnect, although the call would continue
-                    // after a complete body.
+                    // A half-close in the middle of a JSON value is treated as a disconnect. After a complete body, a
+                    // half-close would not cancel the call.
                     let gone = Status::cancelled("context canceled");
                     return Poll::Ready(Some(Err(Failure::Fatal(gone))));
                 }

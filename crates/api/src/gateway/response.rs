@@ -96,7 +96,7 @@ fn malformed(_: Malformed) -> Status {
 /// The data of a gRPC response, and its status.
 struct Messages {
     body: Body,
-    /// The status, if it was in the headers.
+    /// The status of a trailers-only response, which arrives in the headers.
     header_status: Option<Status>,
 }
 
@@ -133,7 +133,7 @@ fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
 struct ChunkedJson {
     messages: Messages,
     first_chunk: Option<Bytes>,
-    /// None after the last piece.
+    /// The JSON encoder, or `None` after the last chunk has been produced.
     encoder: Option<Encoder>,
     /// Number of message bytes that have not arrived yet.
     left: usize,

@@ -27,7 +27,8 @@ pub(super) fn is_write(method: &str) -> bool {
     !NON_WRITES.contains(&name)
 }
 
-/// Methods that are harmless if they run after their client has disconnected. MoveLeader must survive a leader change.
+/// Methods that are harmless if they run after their client has disconnected. MoveLeader is listed because the leader
+/// change that it causes must not cancel it.
 const NON_WRITES: &[&str] = &[
     "Range",
     "Watch",

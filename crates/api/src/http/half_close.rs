@@ -1,8 +1,8 @@
 //! Supports HTTP/1 clients that half-close the connection after a request, as `nc -N` does.
 //!
 //! hyper drops the response when it reads EOF. [`Reader`] sits between hyper and the socket, and hides the EOF until
-//! the whole response is sent. The client may really have disconnected if its request is incomplete or the response is
-//! endless. In those cases the EOF is hidden only briefly.
+//! the whole response has been sent. If the request is incomplete or the response is an endless stream, the client may
+//! really have disconnected, so the EOF is hidden only briefly.
 
 use std::io;
 use std::pin::Pin;
@@ -33,7 +33,7 @@ struct State {
     is_responding: bool,
     /// Whether the whole request has been read.
     is_request_complete: bool,
-    /// How long the response may take after the client has closed its side.
+    /// How long the response may take after the client has half-closed the connection.
     half_close_timeout: Duration,
     /// Wakes the reader.
     reader: Option<Waker>,
@@ -61,12 +61,12 @@ pub struct PendingResponse {
 }
 
 impl PendingResponse {
-    /// Sets how long the response may take after the client has closed its side.
+    /// Sets how long the response may take after the client has half-closed the connection.
     pub fn set_half_close_timeout(&self, half_close_timeout: Duration) {
         self.half_close.0.lock().half_close_timeout = half_close_timeout;
     }
 
-    /// Waits until the client has closed its side.
+    /// Waits until the client has half-closed the connection.
     pub(super) async fn client_closed(&self) {
         std::future::poll_fn(|cx| {
             let mut state = self.half_close.0.lock();
@@ -79,7 +79,7 @@ impl PendingResponse {
         .await;
     }
 
-    /// Returns a function that says whether the client has closed its side.
+    /// Returns a function that reports whether the client has half-closed the connection.
     pub(super) fn close_check(&self) -> impl Fn() -> bool + use<> {
         let half_close = self.half_close.clone();
         move || half_close.0.lock().has_client_closed
@@ -95,7 +95,7 @@ impl PendingResponse {
         self.half_close.0.lock().is_request_complete
     }
 
-    /// Wraps the body of the response, so that the response is pending until its last piece is sent.
+    /// Wraps the response body, so that the response counts as pending until its last chunk has been sent.
     pub(crate) fn until_sent(self, body: Body) -> Body {
         match body {
             Body::Chunks(source) => {
@@ -148,9 +148,10 @@ impl ChunkSource for GuardedBody {
 pub struct Reader<S> {
     stream: S,
     half_close: HalfCloseState,
-    /// The time of EOF, and the timer that runs from then.
+    /// The time at which EOF was first read, and the timer that limits how long the EOF stays hidden.
     end: Option<(Instant, Pin<Box<Sleep>>)>,
-    /// Whether the last write has blocked. None if there was no write since EOF was last hidden for one.
+    /// The result of the latest write: `Pending` if it blocked. `poll_eof` resets this to `None` once it has delayed
+    /// the EOF for a completed write.
     last_write: Option<Poll<()>>,
 }
 
@@ -163,11 +164,12 @@ impl<S> Reader<S> {
         &self.stream
     }
 
-    /// Ready when EOF may be passed on to the HTTP library.
+    /// Returns `Ready` when the EOF may be passed on to hyper.
     fn poll_eof(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut state = self.half_close.0.lock();
         if !state.is_responding {
-            // The library may still buffer the end of the response. That is sent once a whole turn has written nothing.
+            // hyper may still hold the end of the response in its buffer. The response is known to be fully sent only
+            // after a complete poll of the connection in which hyper wrote nothing.
             let Some(write) = self.last_write else { return Poll::Ready(()) };
             if write.is_ready() {
                 self.last_write = None;
@@ -238,7 +240,7 @@ mod tests {
 
     use super::*;
 
-    /// A reader whose client has closed its side.
+    /// Returns a reader whose client has half-closed the connection.
     fn closed() -> (Reader<&'static [u8]>, HalfCloseState) {
         let half_close = HalfCloseState::default();
         (Reader::new(&[], half_close.clone()), half_close)

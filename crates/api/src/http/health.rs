@@ -34,7 +34,8 @@ pub(super) fn is_check(path: &str) -> bool {
     split(path).is_some()
 }
 
-/// Splits a path into the endpoint, its checks, and the single check that the path names, if any.
+/// Splits a path into the endpoint name, the endpoint's list of checks, and the individual check that the path selects,
+/// if any.
 fn split(path: &str) -> Option<(&'static str, &'static [&'static str], Option<&'static str>)> {
     for (endpoint, checks) in [("livez", LIVEZ), ("readyz", READYZ)] {
         let Some(rest) = path.strip_prefix('/').and_then(|p| p.strip_prefix(endpoint)) else {
@@ -49,7 +50,7 @@ fn split(path: &str) -> Option<(&'static str, &'static [&'static str], Option<&'
     None
 }
 
-/// `/health`: the first failing check gives the reason.
+/// Serves `/health`. The response reports the first check that fails.
 pub(super) async fn health(member: &MemberState, query: Option<&str>) -> Response<Body> {
     let reason = unhealthy_reason(member, query).await;
     match reason {
@@ -115,15 +116,16 @@ pub(super) async fn check(member: &MemberState, path: &str, query: Option<&str>)
     text(StatusCode::OK, lines + "ok\n")
 }
 
-/// Waits for the member to be published. The metrics port opens before a new member accepts clients.
+/// Waits until the member has published its name and URLs to the cluster. This is needed because the metrics port opens
+/// before a new member accepts clients.
 async fn check_published(member: &MemberState) -> Result<(), CheckError> {
     let waited =
         tokio::time::timeout(member.config.request_timeout(), member.lifecycle.published());
     waited.await.map_err(|_| CheckError::Unpublished)
 }
 
-/// In etcd, reads hang when writes do. In etched, reads keep working while fsync stalls, so a read alone does not prove
-/// health.
+/// Checks that the member can process both reads and writes. In etcd, reads hang whenever writes hang. In etched, reads
+/// keep working while fsync stalls, so a successful read alone does not prove that the member is healthy.
 async fn check_reads_and_writes(member: &MemberState) -> Result<(), CheckError> {
     let phase = member.lifecycle.phase();
     if phase.has(Impairment::Stalled) && member.leader().is_some() {

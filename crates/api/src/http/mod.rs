@@ -37,7 +37,8 @@ pub use websocket::{Upgraded, WebSocketCall};
 
 /// Maximum size of the headers of an HTTP/1 request, as in Go.
 pub const HEAD_BYTES_MAX: usize = (1 << 20) + (4 << 10);
-/// How often a call checks for a leader after its client has closed its side. Local reads end before the first check.
+/// How often a call checks for a leader after its client has half-closed the connection. Local reads finish before the
+/// first check.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The kind of a port, which determines the paths that it serves.
@@ -138,7 +139,7 @@ async fn until_abandoned(member: &MemberState, answering: &PendingResponse) {
     }
 }
 
-/// How long a response may still take after its client has closed its side.
+/// Returns how long the response for `path` may still take after the client has half-closed the connection.
 fn half_close_timeout(path: &str) -> Duration {
     match path.strip_prefix(pprof::PREFIX) {
         Some("profile") => Duration::ZERO,

@@ -101,7 +101,8 @@ fn members_json(members: &[Member]) -> String {
     body
 }
 
-/// Reports whether a downgrade is in progress. A member that runs the target version asks before it joins.
+/// Reports whether a downgrade is in progress. A member that runs the downgrade's target version sends this request
+/// before it joins the cluster.
 async fn downgrade_enabled(member: &MemberState) -> Response<Body> {
     if let Err(error) = member.wait_for_linearizable_read().await {
         let body = format!("failed linearized read: {}\n", error.status().1);
@@ -154,10 +155,10 @@ async fn renew(member: &MemberState, body: Bytes) -> Response<Body> {
     }
 }
 
-/// Waits until this member has applied all committed entries, because the requesting peer may have applied more.
-/// Returns an error response if the wait fails. The wait takes one or two round trips and an fsync, so a leader allows
-/// as much time as for any read. A non-leader gives up after an election timeout, so that the peer retries at the new
-/// leader.
+/// Waits until this member has applied all committed entries, because the requesting peer may have applied more entries
+/// than this member. Returns an error response if the wait fails. The wait takes one or two round trips and an fsync,
+/// so a leader waits as long as it would for any linearizable read. A member that is not the leader gives up after an
+/// election timeout, so that the peer retries at the new leader.
 async fn reject_unless_caught_up(member: &MemberState) -> Option<Response<Body>> {
     let mut read = std::pin::pin!(member.wait_for_linearizable_read());
     let is_applied = loop {

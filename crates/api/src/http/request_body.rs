@@ -25,9 +25,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum HttpRequestBody {
     /// A body read by hyper, which serves HTTP/1 and peer requests.
     Hyper(hyper::body::Incoming),
-    /// From hyper, with a handle that reports when the body is complete.
+    /// A body read by hyper, with a handle that reports when the body is complete.
     Tracked(hyper::body::Incoming, BodyCompletion),
-    /// From our own HTTP/2 server.
+    /// A body read by etched's HTTP/2 server.
     Http2(RequestBody),
     /// Messages of a WebSocket.
     Messages(mpsc::Receiver<Bytes>),
@@ -118,7 +118,7 @@ impl Body for HttpRequestBody {
     }
 }
 
-/// Returns `response`, and reads the unused body of the request.
+/// Returns `response`, and drains the unused request body in the background.
 pub fn discard_body(
     request: Request<HttpRequestBody>,
     response: Response<ResponseBody>,

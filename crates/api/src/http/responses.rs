@@ -54,7 +54,7 @@ fn versions(member: &MemberState, server: &str) -> String {
     format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#)
 }
 
-/// The body of `/debug/vars`: Go's expvar layout, one key a line.
+/// Returns the body of `/debug/vars` in Go's expvar format, with one key per line.
 pub(super) fn vars() -> String {
     let command: Vec<String> = std::env::args().collect();
     let command = serde_json::to_string(&command).expect("strings always serialize");

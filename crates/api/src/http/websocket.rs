@@ -1,8 +1,8 @@
 //! WebSockets on the gateway's paths, for browsers and other clients that cannot send a body in chunks.
 //!
 //! ```text
-//! client ──message──> a piece of the body of a POST to the same path ──> gateway
-//!        <──message── a line of the response <───────────────────────────────┘
+//! client ──message──> one chunk of the body of a POST to the same path ──> gateway
+//!        <──message── one line of the response <──────────────────────────────┘
 //! ```
 //! As in etcd, the token is the only request header that is passed on to the call. Only one message per direction is
 //! held in memory, so a client that does not read delays only its own call.
@@ -147,7 +147,7 @@ pub struct WebSocketCall {
 type Socket<S> = WebSocketStream<S>;
 
 impl WebSocketCall {
-    /// Serves the call on its connection until one side ends it.
+    /// Serves the call on its connection until the client or the server ends the call.
     pub async fn serve<S>(self, stream: S) -> io::Result<()>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -173,8 +173,8 @@ impl WebSocketCall {
                 sent?;
                 let close = CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() };
                 let _ = out.send(Message::Close(Some(close))).await;
-                // Keep reading until the client has received everything. Otherwise its next message would reset the
-                // connection.
+                // Keep reading until the client has received everything. If the socket were closed now, the client's
+                // next message would cause a connection reset.
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, receiving).await;
             }
         }
@@ -192,7 +192,7 @@ where
     while let Some(Ok(message)) = messages.next().await {
         match message {
             Message::Text(_) | Message::Binary(_) => {
-                // The line break separates the values of two messages, for example two numbers.
+                // The newline keeps the JSON values of consecutive messages apart. Two numbers would otherwise merge.
                 let piece = [&message.into_data()[..], b"\n"].concat();
                 let _ = body.send(piece.into()).await;
             }

@@ -12,8 +12,8 @@ use std::sync::{Arc, Weak};
 use etched_watch::{Backlog, Stream};
 use parking_lot::Mutex;
 
-/// Maximum number of clients that are tracked. At the limit, clients without a connection are evicted. If all are
-/// connected, a new client is counted as `other`.
+/// Maximum number of clients that are tracked. At the limit, clients without a connection are evicted. If all tracked
+/// clients are connected, a new client is counted under the label `other`.
 const CLIENTS_MAX: usize = 200;
 
 /// The counters of one client.

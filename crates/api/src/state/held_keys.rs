@@ -1,14 +1,14 @@
-//! Counts the Lock and Campaign calls on this member that use each key, so that one call does not delete a key that
-//! another still needs.
+//! Counts the Lock and Campaign calls on this member that use each key, so that a call does not delete a key that
+//! another call still needs.
 //!
 //! ```text
-//! enter ──put or found──> keep? ──leave──> other calls there, or one kept it: the key stays
-//!   ^                                └──> else it is being withdrawn ──withdrawn──┐
-//!   └────────────── waits while the key is being withdrawn <─────────────────────┘
+//! enter ──> put or find the key ──> keep (on success) ──> leave ──┬─> still in use, or kept: the key remains
+//!   ^                                                             └─> otherwise: the key is deleted ──┐
+//!   └───────────────── a new call for this key waits until the deletion has finished ─────────────────┘
 //! ```
-//! Two calls with the same name and lease share a key: the second call finds the key that the first one put. The last
-//! call to leave deletes the key, unless one of the calls has kept it. A call registers here before it puts the key, so
-//! it never finds a key that is about to be deleted.
+//! Two calls with the same name and lease share a key: the second call finds the key that the first call put. The last
+//! call to finish deletes the key, unless one of the calls succeeded and asked to keep it. A call registers here before
+//! it puts the key, so it never finds a key that is about to be deleted.
 //!
 //! Calls on other members are not tracked. Their keys are safe because the deletion is conditional on the key's
 //! revisions.
@@ -29,19 +29,19 @@ pub struct HeldKeys {
     free: Notify,
 }
 
-/// The revisions that a key has after a put.
+/// The create revision and mod revision of a key after its latest put.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LastPut {
     pub(crate) created: i64,
     pub(crate) modified: i64,
-    /// True if no call can have acquired the lock with this key by the time of the put. That holds if the put created
-    /// the key, or if an older key still existed after the put.
+    /// True if it is certain that no call had acquired the lock with this key at the time of the put. This is the case
+    /// if the put created the key, or if an older key for the same lock still existed after the put.
     pub(crate) precedes_win: bool,
 }
 
 #[derive(Default)]
 struct Key {
-    /// Number of calls that have entered and not left.
+    /// Number of registered calls that use the key.
     calls: usize,
     /// All zeros if no call has put the key.
     last_put: LastPut,
@@ -108,8 +108,8 @@ impl HeldKeys {
         }
     }
 
-    /// Unregisters a call. If it was the last one and no call has kept the key, returns the revisions of the key to
-    /// delete. The caller must then call [`Self::finish_deletion`].
+    /// Unregisters a call. If no other call uses the key and no call has asked to keep it, returns the revisions of the
+    /// key. The caller must then delete the key and call [`Self::finish_deletion`].
     pub(crate) fn leave(&self, key: &Bytes) -> Option<LastPut> {
         let mut keys = self.keys.lock();
         let state = keys.get_mut(key)?;

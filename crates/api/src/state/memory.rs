@@ -1,13 +1,14 @@
 //! A member's memory budget for requests and responses. All of it is reserved through [`MemoryPermit`].
 //!
-//! A request must never wait for memory that only another stream's client can release. Nor may it wait for memory held
-//! up by a quorum that the request does not need. There are therefore three kinds of pools:
+//! A request must never wait for memory that only the client of another stream can release. A request that needs no
+//! quorum must also never wait for memory whose holder is waiting for a quorum. There are therefore three kinds of
+//! pools:
 //!
-//! | pool | who waits for it | what its holders wait for |
+//! | pool | requests that wait for this pool | what a permit holder may wait for |
 //! | --- | --- | --- |
-//! | `unqueued`, `unsent` | no request | anything |
-//! | `reads` | reads | the disk; their client, until the permit [must be released](MemoryPermit::must_release) |
-//! | `write_requests`, `write_responses` | requests that need a quorum | the same, and the quorum |
+//! | `unqueued`, `unsent` | none | anything |
+//! | `reads` | reads | the disk, or its client until the permit [must be released](MemoryPermit::must_release) |
+//! | `write_requests`, `write_responses` | requests that need a quorum | as for `reads`, and also a quorum |
 //!
 //! A request acquires permits in the order `write_requests`, `write_responses`, `reads`. It never waits for a pool from
 //! which it already holds a permit.
@@ -26,11 +27,11 @@ use crate::admission::{
 
 /// Requests and responses up to this size need no permit, because the stream itself already uses this much memory.
 pub(crate) const SMALL_BYTES: usize = 8 << 10;
-/// Larger responses are never given to a connection in one piece.
+/// Responses larger than this are always passed to the connection in chunks.
 pub(crate) const LARGE_BYTES: usize = 1 << 20;
-/// How long a client may hold a permit while others wait.
+/// How long a response may hold its permit while other requests are waiting for memory.
 pub(crate) const PERMIT_TTL: Duration = Duration::from_secs(1);
-/// How often a blocked holder checks whether it must release its permit.
+/// How often a task that is blocked while holding a permit checks whether it must release the permit.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The member's memory pools. The module documentation explains who may wait for each one.
@@ -42,7 +43,7 @@ pub(crate) struct Memory {
     pub(crate) hard_limit: Option<usize>,
     /// Large write requests, from the arrival of their first bytes until their outcome is known.
     pub(crate) write_requests: MemoryPool,
-    /// All other requests.
+    /// All other requests. No request waits for this pool.
     pub(crate) unqueued: MemoryPool,
     /// Responses that are sent in chunks.
     pub(crate) reads: MemoryPool,
@@ -52,7 +53,7 @@ pub(crate) struct Memory {
     pub(crate) unsent: MemoryPool,
     /// The budget in bytes that all watch streams share.
     pub(crate) events: usize,
-    /// The reference count tracks the number of chunked responses in flight.
+    /// Each chunked response in flight holds a clone, so the reference count tracks the number of these responses.
     pub(crate) senders: Arc<()>,
 }
 
@@ -73,7 +74,7 @@ impl Memory {
         }
     }
 
-    /// The bytes that slow watch streams may queue beyond their own limits.
+    /// Returns the total number of extra bytes that slow watch streams may queue beyond their per-stream limits.
     pub(crate) fn watch_reserve(&self) -> usize {
         const BYTES_MAX: usize = 64 << 20;
         self.limit.map_or(BYTES_MAX, |limit| BYTES_MAX.min(limit / 64))
@@ -114,7 +115,8 @@ impl AsRef<[u8]> for PermittedBytes {
     }
 }
 
-/// The size of a pool in bytes. One caller gets at most half of it, unless a single permit needs more.
+/// The admission policy of a pool, which holds the pool's size in bytes. One caller may use at most half of the pool,
+/// unless a single permit needs more.
 #[derive(Debug)]
 struct MemoryPolicy(usize);
 
@@ -142,8 +144,8 @@ impl MemoryPool {
         Self { bytes, semaphore: FairSemaphore::new(MemoryPolicy(bytes)) }
     }
 
-    /// Maximum number of bytes charged for one permit. Only one oversized permit fits at a time, and small permits
-    /// still fit beside it.
+    /// Returns the maximum number of bytes charged to the pool for one permit. The value is chosen so that only one
+    /// oversized permit fits at a time, while leaving room for small permits.
     pub(crate) const fn permit_bytes_max(&self) -> usize {
         self.bytes - self.bytes / 5
     }
@@ -195,8 +197,8 @@ impl MemoryPool {
     }
 }
 
-/// Reserves bytes of a pool until it is dropped. The read task owns it, because a read keeps running and using memory
-/// after its client has disconnected.
+/// A reservation of bytes in a pool, which is released on drop. For a read, the task on the read pool owns the permit,
+/// because the read keeps running and using memory after its client has disconnected.
 #[derive(Debug)]
 pub(crate) struct MemoryPermit {
     permit: Permit<MemoryPolicy>,

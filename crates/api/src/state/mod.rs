@@ -29,7 +29,7 @@ use progress_budget::ProgressBudget;
 /// Maximum number of concurrent snapshots, each of which uses a thread. Further calls wait until their deadline.
 pub(super) const SNAPSHOTS_MAX: usize = 8;
 
-/// The state of the services, and the member behind them.
+/// The state that the gRPC and HTTP services share, including the member that they serve.
 pub struct Api {
     pub member: Arc<MemberState>,
     /// Proposals of clients go through this queue.
@@ -48,7 +48,7 @@ pub struct Api {
     pub(super) snapshots: Arc<Semaphore>,
     /// Limits concurrent hash computations requested by clients.
     pub(super) hashes: Arc<Semaphore>,
-    /// When this member last closed a connection to move a keep-alive stream to another member.
+    /// The last time this member sent GOAWAY to move a client's keep-alive stream to another member.
     pub(super) last_goaway: parking_lot::Mutex<Option<tokio::time::Instant>>,
     /// Counters of each method.
     pub methods: MethodCounters,

@@ -1,8 +1,9 @@
 //! Rate-limits a member's unrequested progress notifications.
 //!
-//! This is a token bucket whose unit is time. Each notification and each new store revision consumes tokens. A quiet
-//! member sends up to 250 notifications per second, and a member with more than 667 writes per second sends none. At
-//! that rate notifications would be stale immediately, and the store and its clients need the CPU for writes.
+//! This is a token bucket whose tokens are measured in time. Each notification and each new revision consumes tokens.
+//! An idle member sends up to 250 notifications per second, and a member with more than 667 writes per second sends
+//! none. At that write rate, notifications would be stale immediately, and the server and its clients need the CPU for
+//! writes.
 
 use std::time::Duration;
 
@@ -11,9 +12,10 @@ use tokio::time::Instant;
 
 const NOTIFICATION_COST: Duration = Duration::from_millis(4);
 const REVISION_COST: Duration = Duration::from_micros(1500);
-/// Unused time beyond this is lost.
+/// The capacity of the bucket. Unused tokens do not accumulate beyond this amount.
 const CREDIT_MAX: Duration = Duration::from_secs(1);
-/// Revisions beyond this debt are free, so that notifications resume soon after a burst of writes.
+/// The maximum debt. Once it is reached, further revisions cost nothing, so that notifications resume soon after a
+/// burst of writes.
 const DEBT_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
@@ -51,7 +53,8 @@ impl ProgressBudget {
 }
 
 impl Balance {
-    /// Other threads may have reported a later time or revision already.
+    /// Refills the bucket for the elapsed time, and charges it for new revisions. Another thread may already have
+    /// reported a later time or revision.
     fn advance(&mut self, now: Instant, revision: i64) {
         let revisions = u32::try_from((revision - self.revision).max(0)).unwrap_or(u32::MAX);
         let elapsed = now.saturating_duration_since(self.at);
@@ -68,8 +71,8 @@ mod tests {
 
     const WINDOW: Duration = Duration::from_millis(120);
 
-    /// Makes `demand` reservations a second beside `writes` writes a second. Returns how many succeed in ten seconds,
-    /// after ten seconds in which the credit is used up.
+    /// Simulates `demand` reservations and `writes` writes per second. Returns how many reservations succeed in ten
+    /// seconds, after a ten-second warm-up that uses up the initial tokens.
     fn granted(writes: u32, demand: u32) -> usize {
         let budget = ProgressBudget::default();
         let start = Instant::now();

@@ -89,7 +89,8 @@ pub fn serve(
                 has_foreign_token,
             };
             let member = &call.api.member;
-            // etcd accepts no clients before it is published, and the Go client abandons a watch after "no leader".
+            // The Go client abandons a watch after a "no leader" error, so do not send that error to it before this
+            // member is published. etcd never does, because it accepts no clients until then.
             let lacks_leader = wants_leader
                 && member.leader().is_none()
                 && (client != Client::Go || member.lifecycle.is_published());
@@ -148,7 +149,7 @@ fn dispatch_with_credentials(
     }
 }
 
-/// Sets the content type of a response, if there is one.
+/// Sets the response's content type to `response_type`, unless that is `None`.
 fn with_content_type(
     response_type: Option<HeaderValue>,
     answering: ResponseFuture,

@@ -1,8 +1,8 @@
 //! Runs long reads on the read pool, so that they do not block the network thread. Callers share the pool's threads
 //! fairly.
 //!
-//! The allocator retains megabytes for each thread that has built a large response. A read therefore takes the first
-//! idle thread, and further threads run only while reads overlap.
+//! The allocator retains megabytes for each thread that has built a large response. A read therefore runs on the
+//! lowest-numbered idle thread, so that additional threads are used only while reads overlap.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -22,11 +22,12 @@ use crate::admission::{
 const READ_THREADS: usize = 4;
 /// Beyond the minimum, the pool has at most one thread per this many bytes of the memory limit.
 const LIMIT_PER_THREAD: usize = 128 << 20;
-/// The cost of one microsecond of thread time, in bytes.
+/// Converts thread time to queue cost: one microsecond counts as this many bytes.
 const MICROSECOND_COST: usize = 256;
 
 thread_local! {
-    /// This thread's read pool. Until a pool is entered, reads use the blocking threads of this thread's own runtime.
+    /// The read pool that this thread uses. Until `ReadPool::enter` is called, reads run on the blocking threads of
+    /// this thread's runtime.
     static POOL: RefCell<ReadPool> = RefCell::new(ReadPool::without_threads(etched_system::cores()));
 }
 
@@ -89,8 +90,9 @@ impl ReadPool {
 
 struct ReadPoolPolicy {
     all: usize,
-    /// A caller gets an additional thread only while fewer than this many are busy. This reserves threads for other
-    /// callers, and keeps long reads from taking all cores from short requests.
+    /// A caller that already uses a thread may use another only while fewer than this many threads are busy. This
+    /// reserves threads for other callers, and prevents long reads from occupying all cores and starving short
+    /// requests.
     shared: usize,
 }
 

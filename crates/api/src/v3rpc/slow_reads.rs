@@ -1,7 +1,7 @@
 //! Detects when the database file is slow to read.
 //!
-//! Small reads run on the network thread, where they delay other requests such as lease renewals. After a slow read,
-//! they run on the read pool for a while.
+//! Small reads normally run on the network thread, where a slow read delays other requests such as lease renewals.
+//! After a slow read, small reads therefore run on the read pool for a while.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -4,9 +4,9 @@
 //! Call: limits, gzip, Go's decoding rules ──one valid message──> generated server ──> method of its trait
 //! Call: deadline, gzip, metrics, audit log <──messages or a status──┘
 //! ```
-//! tonic never sees headers or invalid input, so none of its error texts reaches a client. A service value is created
-//! for each call, and holds the caller's identity and the handles that it needs. It runs on the network thread, and is
-//! dropped if the client disconnects.
+//! tonic never sees headers or invalid input, so none of its error messages reaches a client. A service instance is
+//! created for each call, and holds the caller's identity and the handles that the service needs. The instance runs on
+//! the network thread, and is dropped if the client disconnects.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -48,15 +48,16 @@ pub(super) fn unary(
         let rewritten = Some(rewrite_like_etcd(method, &body).map_err(malformed)?);
         let body = rewritten.filter(|rewritten| *rewritten != body).unwrap_or(body);
         let Ok(mut response) = route(&api, method, origin, credentials, body).await;
-        // This must not yield. If the call were cancelled here, its client would get an error although it holds the
-        // lock.
+        // Do not yield here. If a Lock call were cancelled at this point, its client would receive an error although it
+        // holds the lock.
         let message = unconstrained(next_message(&mut response)).await?.ok_or_else(mismatch)?;
         check_length(message.len() - PREFIX_LEN)?;
         Ok(message.into())
     })
 }
 
-/// Serves `Status`. Its header is added here, because [`unary`] takes only the message from tonic.
+/// Serves `Status`. The header that reports a hanging WAL write is added here, because [`unary`] passes on only the
+/// message of tonic's response.
 pub(super) fn status(
     call: Call,
     request: Request<GrpcRequestBody>,
@@ -129,7 +130,7 @@ fn route(
             call!(MaintenanceServer::new(service))
         }
         lock_server::SERVICE_NAME => call!(LockServer::new(Client::new(api, origin, credentials))),
-        // A server responds to a method of another service with Unimplemented.
+        // Only Election methods should remain. The server would reject any other method with Unimplemented.
         _ => call!(ElectionServer::new(Client::new(api, origin, credentials))),
     }
 }

@@ -1,13 +1,13 @@
 //! Reserves memory for a request while it arrives, and holds the reservation until the response is ready.
 //!
 //! ```text
-//! large Put or Txn ──waits unread, in turn──> permit for its announced length
-//!                                               │ its client stalls, and others wait
-//! any other request ────────────────────────────┴──> permit for the received bytes, or `too many requests`
+//! large Put or Txn ──waits unread in a fair queue──> permit for its declared length
+//!                                                     │ its client stalls while other requests wait
+//! any other request ──────────────────────────────────┴──> permit for the received bytes, or `too many requests`
 //! ```
 //!
-//! The second kind of permit comes from a pool without a queue, so a client that stalls mid-request blocks no other
-//! client.
+//! The permit for the received bytes comes from a pool without a queue, so a client that stalls in the middle of a
+//! request blocks no other client.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -31,7 +31,8 @@ const UNQUEUED_BYTES_MAX: usize = 128 << 10;
 const STALL_TICKS: u32 = 10;
 /// A client also counts as stalled if its request takes longer than this to arrive.
 const ARRIVAL_TIME_MAX: Duration = Duration::from_secs(60);
-/// The pool always fits this many messages of the maximum size. One JSON message may need eight times that size.
+/// The unqueued pool always has room for this many messages of the maximum size. A single JSON message may need eight
+/// times the maximum size.
 const MESSAGES_MIN: usize = 10;
 
 /// The memory reservation of one request. Small requests need none, and cause no allocation here.
@@ -150,8 +151,8 @@ impl State {
 }
 
 impl Admitted {
-    /// Whether a slow sender is blocking other requests and its whole request fits into the unqueued pool. Because the
-    /// request fits, moving it there never causes a rejection.
+    /// Whether this request should move to the unqueued pool: its client is sending slowly, other requests are waiting,
+    /// and the whole request fits into that pool. Because the request fits, the move never causes a rejection.
     fn can_move_to_unqueued(&self, api: &Api, arrival: ReceiveProgress) -> bool {
         self.ticks >= STALL_TICKS
             && arrival.received < arrival.expected
@@ -184,8 +185,8 @@ impl Admitted {
     }
 }
 
-/// Grows a permit of the unqueued pool. The last eighth of that pool is reserved for callers that hold little, so that
-/// the client that causes the overload is the one that is rejected.
+/// Grows a permit of the unqueued pool. The last eighth of that pool is reserved for callers that use little of it, so
+/// that an overload leads to rejections only for the client that causes it.
 fn grow(api: &Api, permit: &mut MemoryPermit, bytes: usize) -> Result<(), Status> {
     let Some(more @ 1..) = bytes.checked_sub(permit.bytes()) else { return Ok(()) };
     let pool = &api.memory.unqueued;

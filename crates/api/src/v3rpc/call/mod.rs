@@ -53,11 +53,11 @@ pub struct ConnectionInfo {
     pub local: Option<SocketAddr>,
     /// The address of the client. None for a unix socket.
     pub remote: Option<SocketAddr>,
-    /// Counts the requests of its client.
+    /// The request counters of the connection's client.
     pub requests: ClientCounters,
-    /// Maps each call to the caller whose queue and memory it uses.
+    /// Determines the caller ID of each call, which is used for fair queueing and memory accounting.
     pub origins: CallerResolver,
-    /// Whether the client is being sent to other members.
+    /// Tracks whether the connection is being closed to redirect the client to other members.
     pub redirects: Redirects,
     /// Becomes true when the server stops.
     pub stop: watch_channel::Receiver<bool>,
@@ -83,7 +83,8 @@ pub(super) struct Call {
     pub(super) deadline: Option<Deadline>,
     pub(super) guard: CallGuard,
     pub(super) client: Client,
-    /// Whether this is a keep-alive stream whose token is newer than this member's state, and so came from another member.
+    /// Whether this is a keep-alive stream whose token is newer than this member's applied state. Such a token was
+    /// issued by another member.
     pub(super) has_foreign_token: bool,
 }
 
@@ -166,14 +167,15 @@ impl Call {
         }
     }
 
-    /// Compresses a response on the read pool, and charges it to the unsent budget in the meantime. The caller boxes
-    /// this future to keep the futures of other calls small.
+    /// Compresses a response on the read pool, and charges it to the `unsent` memory pool in the meantime. The caller
+    /// boxes this future to keep the futures of other calls small.
     async fn compress(&self, message: Framed) -> Result<Framed, Status> {
         let _unsent = self.api.memory.unsent.force_acquire(self.origin.caller, message.len());
         on_read_pool(self.origin.caller, move || message.gzip()).await
     }
 
-    /// Waits for the NOSPACE alarm, so that a client rejected for lack of space can see it.
+    /// Returns the error `status`. If the error is "no space", first waits until the NOSPACE alarm is raised, so that
+    /// the rejected client can see the alarm.
     async fn refuse_after_alarm(&self, status: Status) -> Result<Framed, Status> {
         if status.message() == Error::NoSpace.status().1 {
             self.api.member.wait_for_nospace_alarm().await;
@@ -203,7 +205,7 @@ impl Call {
         &self,
         work: impl Future<Output = Result<T, Status>>,
     ) -> impl Future<Output = Result<T, Status>> {
-        // An async block would reserve the space of `work` twice.
+        // Use a combinator, because an async block would store `work` twice and double the future's size.
         let within = deadlines::with_deadline(self.deadline, work);
         within.map(|result| result.unwrap_or_else(|_| Err(grpc::deadline_exceeded())))
     }
@@ -311,7 +313,8 @@ pub(super) fn decode_streamed<M: Message + Default>(
     })
 }
 
-/// Rewrites a message that prost rejects into a form that prost decodes the same way as etcd decodes the original.
+/// Rewrites a message that prost rejects. Decoding the result with prost yields what etcd would decode from the
+/// original bytes.
 pub(super) fn rewrite_like_etcd(method: Method, body: &[u8]) -> Result<Bytes, Malformed> {
     // The health service is not etcd's, and none of its messages are in the schema.
     let known = Schema::get().method(method.path()).ok_or(Malformed::Wire)?;

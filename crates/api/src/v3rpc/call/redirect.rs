@@ -1,10 +1,13 @@
-//! Decides what a member does with calls that it cannot serve now
+//! Redirects or delays calls that this member cannot serve at the moment
 //! (`docs/decisions/0170-an-unfit-member-redirects-clients.md`).
 //!
-//! | the member | a call that needs a quorum |
+//! A member is unfit if calls that need a quorum would have to wait on it, while another member may be able to serve
+//! them. A member is published once the cluster has committed its name and URLs.
+//!
+//! | state of the member | what happens to a call that needs a quorum |
 //! | --- | --- |
-//! | is unfit, and has the gate `RedirectClients` | gets [`Error::Redirect`], if Go's client then repeats it elsewhere |
-//! | is not published | waits, until the member is published or closes the connection |
+//! | unfit, with the `RedirectClients` gate | fails with [`Error::Redirect`], if the Go client retries it elsewhere |
+//! | not published | waits until the member is published or closes the connection |
 //!
 //! Each decision follows from the member's state and the call itself. Nothing is remembered about earlier calls.
 //!
@@ -35,10 +38,11 @@ use tonic::Status;
 use super::{Call, ResponseFuture, stopped};
 use crate::state::Api;
 
-/// How long a rejection is delayed. The Go client gives up after 100 attempts, which together must outlast an election.
+/// How long a rejection is delayed. The Go client gives up after 100 attempts, so 100 of these delays must last longer
+/// than an election.
 const HOLD: Duration = Duration::from_millis(100);
-/// How long an unfit member delays an HTTP/2 handshake. This exceeds the Go client's pause between two keep-alive streams,
-/// and is well below etcdctl's dial timeout.
+/// How long an unfit member delays an HTTP/2 handshake. This is longer than the Go client's pause before it reopens a
+/// keep-alive stream, and well below etcdctl's dial timeout.
 const HANDSHAKE_DELAY: Duration = Duration::from_millis(750);
 
 /// The kind of client, which determines how it reacts to a rejection.
@@ -50,7 +54,8 @@ pub(in crate::v3rpc) enum Client {
     Probe,
     /// A client of the JSON gateway, which is never redirected.
     Gateway,
-    /// Any other client, which may give up. Only gRPC itself retries, once, and only if the stream was refused.
+    /// Any other client, which may give up after a rejection. Only its gRPC library retries, and only once, if the
+    /// stream was reset with REFUSED_STREAM.
     Other,
 }
 
@@ -70,7 +75,7 @@ impl Client {
     }
 }
 
-/// Whether the client of an HTTP/2 connection is being sent to other members with GOAWAY.
+/// Tracks whether an HTTP/2 connection is being closed with GOAWAY to redirect its client to other members.
 #[derive(Debug, Default)]
 pub struct Redirects {
     is_closing: Cell<bool>,
@@ -78,8 +83,9 @@ pub struct Redirects {
 }
 
 impl Redirects {
-    /// Delays a new connection to an unfit member, so that connections to other members become ready first. Without the
-    /// feature gate, this happens only just after [`on_failure`] has sent a client away.
+    /// Delays a new connection to an unfit member, so that the client's connections to other members become ready
+    /// first. Without the feature gate, connections are delayed only for a short time after [`on_failure`] has closed a
+    /// connection with GOAWAY.
     pub async fn delay_handshake(api: &Api) {
         let lifecycle = &api.member.lifecycle;
         let follows_goaway =
@@ -127,21 +133,22 @@ pub(super) fn applies(call: &Call) -> bool {
     }
 }
 
-/// Whether the feature gate redirects `call` in this phase, unless the member can serve it locally.
+/// Whether the `RedirectClients` gate requires `call` to be redirected in this phase. Calls that need only local state
+/// are exempted separately.
 fn is_redirected(call: &Call, phase: Phase) -> bool {
     let is_unfit = match call.method {
         // The Go client does not retry these streams after a rejection.
         Method::RangeStream | Method::Observe | Method::Snapshot => false,
         Method::Watch => misses_events(call)(phase),
-        // Renewals need no disk.
+        // Lease renewals do not need the disk, so disk problems are no reason to redirect them.
         Method::LeaseKeepAlive => phase.lacks_quorum() || phase.has(Impairment::Unpublished),
         _ => phase.is_unfit(),
     };
     is_unfit && call.client == Client::Go && call.api.member.config.has(Gate::RedirectClients)
 }
 
-/// Returns a test for the phases in which a watch should move to another member. A watch that requires a leader does
-/// not move when quorum is lost, because it receives etcd's "no leader" error instead.
+/// Returns a predicate for the phases in which a watch should move to another member. A watch that requires a leader
+/// does not move when quorum is lost, because it receives etcd's "no leader" error instead.
 fn misses_events(call: &Call) -> fn(Phase) -> bool {
     fn lags(phase: Phase) -> bool {
         [Impairment::Unpublished, Impairment::Behind, Impairment::CutOff]
@@ -151,13 +158,15 @@ fn misses_events(call: &Call) -> fn(Phase) -> bool {
     if call.guard.requires_leader { lags } else { |phase| lags(phase) || phase.lacks_quorum() }
 }
 
-/// Completes when a call that is waiting for its token's entry to be applied should be redirected.
+/// Completes when `call` should be redirected. Used while the call waits for this member to apply the entry that issued
+/// the call's token.
 pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
     let member = &call.api.member;
     let is_repeated = call.client == Client::Go
         && !matches!(call.method, Method::RangeStream | Method::Observe | Method::Snapshot);
     let can_redirect = is_repeated && member.config.has(Gate::RedirectClients);
-    // Even without the gate, a lease must not expire at a member that lacks a quorum.
+    // Redirect renewals even without the feature gate, so that a lease does not expire because its client is waiting on
+    // a member that lacks a quorum.
     let renews = is_repeated && call.method == Method::LeaseKeepAlive;
     let must_leave =
         |phase: Phase| can_redirect && phase.is_unfit() || renews && phase.lacks_quorum();
@@ -167,10 +176,11 @@ pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
 
 /// Helps the client of a call that has failed with `status` to reach another member.
 ///
-/// The Go client authenticates before each stream. With two endpoints, authentication would always land on the other
-/// member, and the stream on this one. gRPC retries a refused stream without authenticating again, except for a
-/// keep-alive stream. A keep-alive stream reaches another member only while the client has no ready connection to this
-/// one. Without the feature gate, the connection is closed only if the token proves that the client has another endpoint.
+/// The Go client authenticates before it opens each stream. With two endpoints and round-robin balancing, the
+/// authentication would always go to the other member, and the stream to this member. Streams are therefore reset with
+/// REFUSED_STREAM, which gRPC retries without authenticating again. That does not work for a keep-alive stream, which
+/// reaches another member only while the client has no ready connection to this member, so the connection is closed.
+/// Without the feature gate, the connection is closed only if the token proves that the client has another endpoint.
 pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<Body>) {
     use Method::{LeaseKeepAlive, Observe, RangeStream, Watch};
     let member = &call.api.member;
@@ -193,7 +203,7 @@ pub(super) fn on_failure(call: &Call, status: &Status, response: &mut Response<B
     }
 }
 
-/// Admits, delays or redirects a call with a single request message, for which [`applies`] is true.
+/// Admits, delays or redirects a call that has a single request message. Call this only if [`applies`] returned true.
 pub(super) async fn admit(call: &Call, body: &Bytes) -> Result<(), Status> {
     if call.client == Client::Probe {
         return Err(Error::NoLeader.into());
@@ -213,8 +223,9 @@ pub(in crate::v3rpc) fn stream(
     Box::pin(async move {
         let admitted = async {
             refuse_if_redirected(&call).await?;
-            // A renewal need not wait here: it has its own timeouts, after which its client tries another member. A
-            // watch would stay silent, and its client would assume that nothing has changed.
+            // A keep-alive stream need not wait here: renewals have their own timeouts, after which the client tries
+            // another member. A watch must wait, because it would deliver no events, and its client would assume that
+            // nothing has changed.
             if call.method == Method::Watch || call.client == Client::Gateway {
                 wait_until_published(&call).await?;
             }
@@ -231,9 +242,10 @@ pub(in crate::v3rpc) fn stream(
 /// responses.
 pub(in crate::v3rpc) type WatchMove = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// If the feature gate is enabled, moves a Go client's stream to another member, provided that all its watchers set
-/// `progress_notify`. They receive a final progress notification first. Any other watcher would resume from its last
-/// event, which may be compacted.
+/// Returns a future that moves a Go client's watch stream to another member, or `None` if the client is of another kind
+/// or the feature gate is disabled. The stream moves only if all its watchers set `progress_notify`, and they receive a
+/// final progress notification first. A watcher without that option would resume from its last event, whose revision
+/// may have been compacted.
 pub(in crate::v3rpc) fn watch_move(call: &Call, stream: &Arc<Stream>) -> Option<WatchMove> {
     if call.client != Client::Go || !call.api.member.config.has(Gate::RedirectClients) {
         return None;
@@ -245,7 +257,7 @@ pub(in crate::v3rpc) fn watch_move(call: &Call, stream: &Arc<Stream>) -> Option<
         loop {
             until_lasting(&member.lifecycle, should_move, 2 * member.config.election_timeout).await;
             if stream.queue_final_progress() {
-                // The notifications are sent before the next poll.
+                // Yield, so that the queued notifications are sent before this future completes.
                 return tokio::task::yield_now().await;
             }
         }
@@ -281,7 +293,7 @@ async fn wait_until_published(call: &Call) -> Result<(), Status> {
     }
     let is_sent_away = async {
         call.connection.redirects.closing().await;
-        // The client must get the GOAWAY first, or it could repeat the call on this connection.
+        // The client must receive the GOAWAY before the error, or it could retry the call on this connection.
         sleep(HOLD).await;
     };
     // Boxed to keep the stream's future small.

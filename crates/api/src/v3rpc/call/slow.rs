@@ -115,7 +115,7 @@ impl SlowRequest<'_> {
         };
         let response = match self.result {
             Ok(response) => {
-                // As in etcd, the size includes the revision in the header, and not the other fields of the header.
+                // As in etcd, the logged size counts the header's revision, but not the other header fields.
                 let filled = self.member.header(0).encoded_len();
                 let size = (response.len() - PREFIX_LEN).saturating_sub(filled);
                 format!("{}size:{size}", self.format_range_counts())
@@ -220,8 +220,8 @@ impl SlowRequest<'_> {
         }
     }
 
-    /// Number of keys in the range. In a large response this number comes last and is not known yet, so the keys are
-    /// counted again.
+    /// Returns the `count` of a Range response. In a chunked response, this field comes last and is not available yet,
+    /// so the keys are counted again.
     fn range_count(&self, response: Option<Bytes>) -> i64 {
         if self.result.is_err() {
             return 0;

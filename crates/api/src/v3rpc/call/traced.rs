@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use super::ResponseFuture;
 use etched_net::grpc::{Body, ChunkSource};
 
-/// Runs `serve` as a part of `call`. The span ends with the response, or when the client leaves.
+/// Runs `serve` within the span of `call`. The span ends when the response is complete or the client disconnects.
 pub(crate) fn run(call: spans::Call, serve: impl FnOnce() -> ResponseFuture) -> ResponseFuture {
     let answering = call.scope(serve);
     Box::pin(async move {
@@ -50,7 +50,7 @@ impl ChunkSource for Traced {
     }
 }
 
-/// Called when the whole response was sent.
+/// Records the call's final status in its span, after the whole response has been sent.
 fn record_status(call: &spans::Call, refused: Option<&Status>) {
     let code = refused.map_or(Code::Ok, Status::code);
     let error =
@@ -71,7 +71,7 @@ const fn is_servers_fault(code: Code) -> bool {
     )
 }
 
-/// The name of a code in those conventions.
+/// Returns the name of a status code in OpenTelemetry's conventions.
 const fn name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

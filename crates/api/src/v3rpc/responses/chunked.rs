@@ -1,7 +1,8 @@
 //! Sends a response in chunks from its own task, as fast as the client reads.
 //!
-//! A stream whose client is not reading holds about three chunks that cannot be reclaimed. Chunks are therefore copies,
-//! which keep no larger buffer alive, and they shrink as more responses are in flight.
+//! A stream whose client is not reading holds about three chunks, whose memory cannot be reclaimed. Chunks are
+//! therefore copied, so that they do not keep a larger buffer alive, and the chunk size shrinks as the number of
+//! responses in flight grows.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -17,9 +18,9 @@ use crate::state::memory::{Memory, MemoryPermit, POLL_INTERVAL, SMALL_BYTES};
 use etched_net::grpc::{ChunkSource, Framed};
 
 const CHUNK_BYTES_MAX: usize = 256 << 10;
-/// A chunk is a response's fair share of the read memory, divided by this.
+/// The chunk size is a response's fair share of the read memory pool, divided by this number.
 const CHUNK_MEMORY_DIVISOR: usize = 64;
-/// A client has stalled if it reads nothing for this many ticks.
+/// A client has stalled if it reads nothing for this many ticks. A tick lasts `POLL_INTERVAL`.
 const STALL_TICKS: u32 = 3;
 
 type ChunkResult = Result<Bytes, Status>;
@@ -53,7 +54,8 @@ impl Sender {
         (self.fair_share_bytes() / CHUNK_MEMORY_DIVISOR).clamp(SMALL_BYTES, CHUNK_BYTES_MAX)
     }
 
-    /// Waits until the client can accept a chunk. The caller must not hold a permit that others may wait for.
+    /// Waits until the client can accept a chunk. The caller must not hold a memory permit that other requests may wait
+    /// for.
     pub(crate) async fn ready(&self) -> Result<(), Status> {
         self.pieces.reserve().await.map(drop).map_err(|_| cancelled())
     }
@@ -76,7 +78,7 @@ impl Sender {
     }
 
     /// Sends `data` until it is empty or `should_stop` returns true. `should_stop` receives the number of ticks since
-    /// the last piece was sent.
+    /// the last chunk was sent.
     pub(crate) async fn send_until(
         &self,
         data: &mut Bytes,
@@ -124,8 +126,8 @@ where
 }
 
 /// Builds a message from the chunks that `sending` produces. An error before the first chunk becomes the status of the
-/// call. A later error truncates the message. It is then shorter than its declared length, so no client can mistake it
-/// for a complete response.
+/// call. A later error truncates the message. A truncated message is shorter than its declared length, so no client can
+/// mistake it for a complete response.
 pub(crate) async fn message<F>(
     memory: &Memory,
     sending: impl FnOnce(Sender) -> F,
@@ -142,7 +144,7 @@ where
     }
 }
 
-/// The pieces of a message after the first.
+/// The chunks of a message that follow the first chunk.
 struct RemainingChunks {
     pieces: Receiver,
     /// Number of bytes still to send. If the stream ends early, it ends with an error.

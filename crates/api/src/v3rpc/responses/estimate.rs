@@ -1,4 +1,4 @@
-//! Estimates from the key index how much a request reads and returns. It reads no record.
+//! Estimates how much data a request reads and returns. Only the key index is consulted, and no records are read.
 //!
 //! The store may change before the request runs, and it is not known which branch of a transaction will run. An
 //! estimate therefore affects only when a request runs, never its result.
@@ -29,7 +29,7 @@ pub(crate) struct Estimate {
     pub(crate) work: usize,
     /// The size of the response in bytes.
     pub(crate) response_bytes: usize,
-    /// Whether `response_bytes` is a guess, because the estimate was quick.
+    /// Whether `response_bytes` is only approximate, because a quick estimate did not examine all keys.
     pub(crate) is_rough: bool,
     /// How many values the response can have at most. This depends only on the request.
     pub(crate) values_max: u16,
@@ -141,7 +141,7 @@ impl<'a> Estimator<'a> {
             keys_only,
             ..range.clone()
         };
-        // At an old revision or with filters, even a few keys may take long to find.
+        // A read at an old revision or with filters may take a long time even if it returns only a few keys.
         let is_plain = pb::RangeRequest { serializable: false, ..in_key_order.clone() } == plain;
         let (request, looks_at) = match self.budget {
             Some((keys, _)) if !range.range_end.is_empty() => (plain, limit.min(keys.max(1))),

@@ -1,18 +1,19 @@
-//! Sends a large Range response in key order, one window at a time.
+//! Sends a large Range response in key order, one window at a time. A window is a consecutive part of the response that
+//! is read into memory at once.
 //!
 //! ```text
-//! length known ──> share of the budget, in turn ──> window read on the pool ──block by block──> HTTP/2 stream
-//!                       ^                                                   (as fast as the client takes)
-//!                       └────────── next window, or the rest of this one ───────────┘
+//! length computed ──> wait for a memory permit ──> read a window on the read pool ──block by block──> HTTP/2 stream
+//!                         ^                                                       (as fast as the client reads)
+//!                         └────────── next window, or the unsent rest of this window ────────┘
 //! ```
 //!
-//! If the records are scattered in storage (see `etched_mvcc`), small windows read the same pages repeatedly. Such a
-//! response uses a large window if the memory is free, but does not wait for one.
+//! If the records are scattered in storage (see `etched_mvcc`), small windows read the same pages repeatedly. In that
+//! case the response uses a large window if the memory is free, but does not wait for the extra memory.
 //!
-//! While other requests are waiting, a client loses its window if it stalls or has held the window for [`PERMIT_TTL`].
-//! Later windows are sized to what the client read in that time. The response's revision is pinned for [`PIN_TIMEOUT`].
-//! After that, a compaction above the revision fails the response. A physical compaction does not wait for this
-//! timeout.
+//! While other requests are waiting for memory, a window is discarded if its client stalls or has held it for
+//! [`PERMIT_TTL`]. Later windows are limited to the amount that the client read in that time. The response's revision
+//! is protected from compaction for [`PIN_TIMEOUT`]. After that, a compaction above the revision makes the response
+//! fail. A physical compaction does not wait for this timeout.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -85,7 +86,7 @@ struct WindowedRange {
     api: Arc<Api>,
     caller: CallerId,
     range: Arc<LargeRange>,
-    /// Bytes from the position of `range` to its end.
+    /// Number of response bytes from the current position of `range` to its end.
     left: usize,
     /// How many of the `left` bytes are already sent.
     sent: usize,
@@ -105,7 +106,7 @@ impl WindowedRange {
                 to.send(start).await?;
             }
             if !self.send_window(to, window, permit).await? {
-                // The rest is read again only when the client continues to read.
+                // The window was discarded. Wait until the client resumes reading before loading the rest again.
                 self.wait_with_pin_timeout(to.ready()).await?;
             }
         }
@@ -194,7 +195,7 @@ impl WindowedRange {
                 Some(large) => large,
                 None => self.wait_with_pin_timeout(pool.acquire(self.caller, usual)).await,
             };
-            // Accept scattered records if the window is already as large as is useful, as it is for the last part.
+            // Accept scattered records if a larger window would not help, as is the case for the last window.
             match self.window(self.scattered || usual == most, permit).await? {
                 (Some(window), permit) => return Ok((window, permit)),
                 (None, _) => self.scattered = true,
@@ -221,7 +222,7 @@ impl WindowedRange {
         let range = Arc::clone(&self.range);
         on_read_pool_with_cost(self.caller, permit.bytes(), move || {
             let window = range.window(permit.bytes(), scattered);
-            // Dropped before the response is returned, because the caller expects to be its only owner.
+            // Drop this reference before the task returns, because the caller needs exclusive access to `range`.
             drop(range);
             Ok((window.map_err(read_error)?, permit))
         })

@@ -31,7 +31,7 @@ pub(crate) fn check_length(length: usize) -> Result<(), Status> {
 /// outcome is unknown.
 pub(crate) fn mismatch() -> Status {
     debug_assert!(false, "apply answered another request");
-    Status::internal("etched: the answer does not belong to the request")
+    Status::internal("etched: the response type does not match the request")
 }
 
 /// The status of a failed read. If the store cannot be read, this also logs the error.

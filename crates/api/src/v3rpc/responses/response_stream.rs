@@ -75,7 +75,8 @@ impl Sender {
     }
 }
 
-/// Runs `work` until it ends, the client leaves or `stopped` is ready. An error becomes the status of the stream.
+/// Runs `work` until it finishes, the client disconnects or `stopped` completes. An error becomes the status of the
+/// stream.
 pub(crate) async fn run(
     work: impl AsyncFnOnce(&mut Sender) -> Result<(), Status>,
     mut responses: Sender,

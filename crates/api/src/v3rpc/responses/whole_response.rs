@@ -2,12 +2,12 @@
 //! deletion, lists of leases and their keys, and compressed responses.
 //!
 //! ```text
-//! estimate ──> permit from the memory pool ──> response ──> chunks ──as fast as the client takes──> HTTP/2 stream
-//!                                                            └──slow client, and others wait──> file ──^
+//! estimate ──> permit from the memory pool ──> response ──> chunks ──as fast as the client reads──> HTTP/2 stream
+//!                                                            └──slow client while requests wait──> spill file ──^
 //! ```
-//! The permit is acquired before the response is built, and for a write before it is proposed. Such a response cannot
-//! be rebuilt, so for a slow client the remainder is spilled to a file. An estimate may delay a request, but only a
-//! measured size rejects it.
+//! The permit is acquired before the response is built. For a write, it is acquired before the write is proposed. These
+//! responses cannot be rebuilt, so if the client is slow, the unsent remainder is spilled to a file. An estimated size
+//! can only delay a request. A request is rejected only on the basis of its measured size.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,7 +79,8 @@ pub(crate) fn exceeded_limit(api: &Api, bytes: usize) -> Option<usize> {
     api.memory.hard_limit.filter(|limit| bytes > limit / 8 * 3)
 }
 
-/// Measures the response to a request whose estimate is too large. The caller must have checked the permissions.
+/// Checks that a response fits within the memory limit. The response is measured only if its estimate exceeds the
+/// limit. The caller must already have checked the permissions.
 ///
 /// # Errors
 /// The response, at the current revision, would exceed the memory limit.
@@ -173,10 +174,10 @@ pub(crate) async fn send_all(
         return Ok(());
     }
     tracing::warn!(
-        "canceled a large answer, because its client is slow and the disk cannot take it"
+        "canceled a large response, because its client is slow and the response cannot be spilled to disk"
     );
     Err(Status::unavailable(
-        "etched: the client takes its large answer too slowly while others wait",
+        "etched: the client is reading a large response too slowly while other requests wait for memory",
     ))
 }
 
@@ -204,7 +205,7 @@ pub(crate) async fn send_or_spill(
             send_spilled(to, caller, spilled.into(), bytes).await.map(|()| None)
         }
         Err(error) => {
-            tracing::debug!(%error, "cannot move a large answer to the disk");
+            tracing::debug!(%error, "cannot spill a large response to disk");
             Ok(Some((data, permit)))
         }
     }
@@ -224,7 +225,9 @@ async fn send_spilled(
         let piece = on_read_pool_with_cost(caller, most, move || Ok(spilled.read(at, most)))
             .await?
             .map_err(|error| {
-                Status::unavailable(format!("etched: cannot read a large answer back: {error}"))
+                Status::unavailable(format!(
+                    "etched: cannot read a large response back from disk: {error}"
+                ))
             })?;
         at += piece.len();
         to.send(piece).await?;

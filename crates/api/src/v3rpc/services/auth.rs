@@ -49,7 +49,8 @@ impl AuthService {
         body: &[u8],
     ) -> Result<(Header, AuthResponse), Status> {
         if self.member.auth.is_enabled() && self.member.may_lose_authentication(credentials) {
-            // Apply checks only the caller's name, but a password change may have invalidated the token.
+            // The apply step checks only the user name, so catch up first: a password change that this member has not
+            // applied yet may have invalidated the token.
             self.member.catch_up_for_proposal().await?;
         }
         let outcome = self.writes.propose(self.origin, credentials, kind, body, 0).await?;
@@ -95,9 +96,9 @@ impl AuthService {
 
 #[tonic::async_trait]
 impl Auth for AuthService {
-    /// Rejects a grant that would report success but leave an older permission in force. This cannot be fixed in apply,
-    /// which must behave as in etcd. Revoking and then granting would not be atomic: in between, the role's reads would
-    /// fail and its watches would end.
+    /// Grants a permission, but rejects a grant that would report success while leaving an older permission in force.
+    /// The apply step cannot fix this, because it must behave as in etcd. Revoking the old permission and then granting
+    /// the new one would not be atomic: in between, the role's reads would fail and its watches would end.
     async fn role_grant_permission(
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Cluster`. Its responses have no revision.
+//! `etcdserverpb.Cluster`. Its response headers contain no revision.
 
 use std::sync::Arc;
 
@@ -85,7 +85,7 @@ impl Cluster for ClusterService {
     ) -> Reply<pb::MemberPromoteResponse> {
         let id = request.get_ref().id;
         let token = self.credentials.token();
-        // A follower passes the token on, and the leader checks it again.
+        // Only the leader needs to catch up. A follower forwards the token, and the leader checks it again.
         if self.member.is_leader() {
             self.member.catch_up_for_proposal().await?;
         }

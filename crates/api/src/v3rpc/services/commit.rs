@@ -9,12 +9,15 @@ use std::time::Duration;
 use etched_apply::error::Error;
 use etched_member::state::member::MemberState;
 
-/// Below this much free space, a commit may be waiting for disk space. The value exceeds the size of all pending
-/// records plus the margin.
+/// Below this much free disk space, a commit may be blocked waiting for space. The value exceeds the size of all
+/// pending records plus the disk space that the database keeps in reserve.
 const LOW_SPACE_BYTES: u64 = 256 << 20;
 
+/// Commits all applied writes to the database file, and waits for the commit.
+///
 /// # Errors
-/// [`Error::Timeout`] on a disk that may be full; [`Error::Stopped`].
+/// Returns [`Error::Timeout`] if the commit is slow and the disk may be full, or [`Error::Stopped`] if the member has
+/// stopped.
 pub(crate) async fn commit(member: &MemberState) -> Result<(), Error> {
     let may_be_full = || member.recent_available_bytes() < LOW_SPACE_BYTES;
     timeout_if_disk_full(member.commit_now(), member.config.request_timeout(), may_be_full).await?

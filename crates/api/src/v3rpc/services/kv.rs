@@ -38,8 +38,8 @@ use etched_net::origin::{CallContext, CallerId};
 const INLINE_KEYS_MAX: i64 = 500;
 /// The corresponding limit for a range that is sorted or has no limit, such as those that locks and elections read.
 const INLINE_UNBOUNDED_KEYS_MAX: usize = 32;
-/// A transaction that reads more record bytes than this uses the read pool. The limit on unsent data would not throttle
-/// a flood of them, because compares add nothing to the response.
+/// A transaction that reads more record bytes than this runs on the read pool. The limit on unsent response data would
+/// not throttle a flood of such transactions, because comparisons read records without adding to the response.
 const INLINE_TXN_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) async fn range(
@@ -80,8 +80,8 @@ pub(crate) async fn range(
     result
 }
 
-/// Whether a range is small enough for the network thread. At an old revision even a small range can be slow, so the
-/// store declines to read it inline.
+/// Whether a range is small enough to be read on the network thread. At an old revision even a small range can be slow,
+/// but the reader detects that case itself and declines to read the range inline.
 fn is_small(member: &MemberState, request: &pb::RangeRequest) -> bool {
     let sorted = request.sort_order != 0 || request.sort_target != 0;
     request.range_end.is_empty()
@@ -102,8 +102,8 @@ async fn read_range_on_pool(
         let most = reading.memory.unchunked_bytes_max(caller);
         let (response, revision) =
             reading.member.reader.range_bounded(&request, most).map_err(read_error)?;
-        // Record the duration only if the read could have run on the network thread. Larger reads say nothing about
-        // whether inline reads are slow.
+        // Record the duration only if the read was small enough to run on the network thread. The duration of a larger
+        // read does not indicate whether small reads are slow.
         if matches!(response, RangeResult::Complete(_))
             && (request.range_end.is_empty()
                 || request.revision == 0 && is_small(&reading.member, &request))
@@ -177,7 +177,8 @@ async fn read_large(
 
 /// Maximum number of record bytes that a read may load on the network thread.
 fn inline_bytes_max(api: &Api, caller: CallerId) -> usize {
-    // A caller with much unsent data uses the read pool, so that other connections of the thread do not wait for it.
+    // If a caller has a lot of unsent response data, its reads run on the read pool, so that they do not delay the
+    // other connections on this thread.
     let used = api.memory.unsent.used(caller);
     let is_busy = used.by_caller >= LARGE_BYTES || used.total >= api.memory.unsent.bytes;
     if is_busy { SMALL_BYTES } else { LARGE_BYTES }
@@ -228,8 +229,9 @@ pub(crate) async fn delete_range(
     Write { origin, kind: RequestKind::DeleteRange, body, estimate }.run(api, credentials).await
 }
 
-/// Re-encodes a request as etcd would for its raft log. etcd 3.5 and 3.6 read other encodings differently: they treat a
-/// present but empty range end as the end of the key space. They may also read this log after a rollback to etcd.
+/// Re-encodes a request as etcd would for its raft log. etcd 3.5 and 3.6 interpret other encodings differently: they
+/// treat a present but empty range end as the end of the key space. This matters even without etcd members in the
+/// cluster, because etcd may replay this log after a rollback.
 fn normalise(member: &MemberState, request: &impl prost::Message, body: &mut Bytes) {
     let may_differ = request.encoded_len() != body.len() || member.allows_older_members();
     if may_differ && body.len() <= member.config.max_request_bytes {
@@ -237,8 +239,8 @@ fn normalise(member: &MemberState, request: &impl prost::Message, body: &mut Byt
     }
 }
 
-/// Decodes a transaction. One that is nested too deeply is rejected as in etcd, where each level counts as at least one
-/// operation. On return, `body` is in a form that etcd and etched decode identically.
+/// Decodes a transaction. A transaction that is nested too deeply is rejected as in etcd, where each level counts as at
+/// least one operation. On return, `body` is in a form that etcd and etched decode identically.
 fn decode_txn(body: &mut Bytes, max_ops: usize) -> Result<pb::TxnRequest, Status> {
     if txn::depth(body) > txn::DEPTH_MAX.min(max_ops.saturating_add(1)) {
         rewrite_like_etcd(Method::Txn, body).map_err(malformed)?;

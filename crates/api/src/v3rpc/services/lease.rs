@@ -23,8 +23,8 @@ use crate::v3rpc::responses::whole_response::{self, Reservation};
 use etched_net::grpc::Framed;
 use etched_net::origin::CallContext;
 
-/// A list with more leases than this is sorted and encoded on the read pool, as is any list that needs permission
-/// checks on its keys.
+/// A list with more leases than this is sorted and encoded on the read pool. A shorter list also uses the read pool if
+/// the keys of its leases need permission checks.
 const INLINE_LEASES_MAX: usize = 1000;
 /// Bytes of memory for each lease of a list.
 const LISTED_BYTES: usize = 16;
@@ -49,7 +49,7 @@ pub(crate) async fn grant(
     respond(&pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
 }
 
-/// Returns an unused lease ID. The next generated ID may be taken, because clients can choose their own IDs.
+/// Returns an unused lease ID. A generated ID may already be in use, because clients can choose their own IDs.
 fn unused_id(member: &MemberState) -> i64 {
     loop {
         let id = member.raft.next_lease_id();
@@ -104,7 +104,8 @@ pub(crate) async fn time_to_live(
     let needs_rights =
         !response.keys.is_empty() || api.member.may_lose_authentication(&credentials);
     if is_forwarded && needs_rights {
-        // The leader checked no permissions, and this member may not yet have applied an entry that revokes one.
+        // The leader did not check permissions, and this member may not yet have applied an entry that revokes a
+        // permission.
         let catch_up = api.member.wait_for_linearizable_read();
         Box::pin(rights::check_current(&api.member, &credentials, catch_up, check)).await?;
     } else {
@@ -206,7 +207,7 @@ struct ListAuthorizer {
 }
 
 impl ListAuthorizer {
-    /// None if there is nothing to check.
+    /// Starts the check. Returns `None` if the caller has admin rights, so that no keys need to be checked.
     fn begin(member: &MemberState, credentials: &Credentials) -> Result<Option<Self>, Error> {
         let revision = member.authorize_at_store_revision(credentials, Action::Authenticated)?;
         if member.authorize(credentials, Action::Admin).is_ok() {

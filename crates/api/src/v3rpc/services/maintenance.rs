@@ -49,8 +49,8 @@ pub(crate) async fn require_root(
     rights::check_current(member, credentials, member.catch_up_if_quorum(), check).await
 }
 
-/// Adds a header to a `Status` response while a WAL write hangs. A single member still serves reads then, so
-/// `etchedutl status` has no other evidence at a port without metrics.
+/// Adds a header to a `Status` response while a WAL write hangs. A single-member cluster still serves reads in that
+/// state, so the header is the only way for `etchedutl status` to detect the hang on a port that serves no metrics.
 pub(in crate::v3rpc) fn report_hanging_write(member: &MemberState, headers: &mut HeaderMap) {
     let pending = member.metrics.log_times.write_pending(clock::now());
     if pending >= Duration::from_secs(1) {
@@ -67,7 +67,7 @@ impl Maintenance for MaintenanceService {
             _ => Action::Admin,
         };
         self.member.authorize_linearizable(&self.credentials, asked).await?;
-        // etcd proposes an unknown action and then crashes while it applies it.
+        // Reject an unknown action here. etcd proposes it, and then crashes when applying it.
         AlarmAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
         let outcome =
             self.member.propose(&self.credentials, RequestKind::Alarm, &self.body).await?;

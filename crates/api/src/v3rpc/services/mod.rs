@@ -1,7 +1,7 @@
 //! The handlers of the gRPC services.
 //!
-//! KV, Watch, Lease, Snapshot and Health are functions that take a `Call`. The other services implement tonic's generated
-//! traits, and `tonic_adapter` forwards calls to them.
+//! KV, Watch, Lease, Snapshot and Health are functions that take a `Call`. The other services implement tonic's
+//! generated traits, and `tonic_adapter` forwards calls to them.
 
 pub(super) mod auth;
 pub(super) mod cluster;

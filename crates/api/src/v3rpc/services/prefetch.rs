@@ -1,4 +1,5 @@
-//! Reads the previous values that a write needs before it is proposed, while the page cache is cold.
+//! Prefetches the previous values that a write needs before the write is proposed. This is done only while the page
+//! cache is cold.
 //!
 //! Otherwise apply would block on the disk, which would delay all other writes. Prefetching only fills caches, so it
 //! never changes the result of a write.
@@ -18,7 +19,7 @@ use crate::state::Api;
 
 /// Maximum number of blocking threads per network thread.
 pub const BLOCKING_THREADS: usize = 32;
-/// After this time, the write is proposed anyway.
+/// Maximum time to wait for a prefetch. After this time, the write is proposed anyway.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Limits concurrent prefetches for writes across the process, even while the disk hangs. Further writes wait for a

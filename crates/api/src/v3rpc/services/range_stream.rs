@@ -1,8 +1,8 @@
 //! RangeStream: sends a range as several messages. Each message is read while the previous one is being sent.
 //!
 //! A message is handed to the connection whole if the memory budget allows. Otherwise it is sent like other large
-//! responses. If it can neither stay in memory nor be spilled to disk, it is read again when the client resumes
-//! reading.
+//! responses. If a message can neither stay in memory nor be spilled to disk, it is discarded, and read from the
+//! database again when the client resumes reading.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ pub(crate) async fn range_stream(
         } else {
             stream_sorted(api, origin, message).await?
         };
-        // All chunks are read at one revision, so this check is enough.
+        // All chunks are read at the same revision, so one check of the auth revision covers them all.
         call.api.member.check_auth_revision(allowed)?;
         Ok(messages)
     };
@@ -107,7 +107,7 @@ async fn send_chunks(
         let (mut message, bytes, next, reserved) =
             on_read_pool_with_cost(caller, expected, read).await?;
         let length = message.len();
-        // After a small chunk, the next one has twice as many keys.
+        // A small chunk is followed by a chunk with twice as many keys, so expect twice the size.
         expected = bytes.max((2 * bytes).min(api.member.config.max_request_bytes));
         if sent == 0 && length <= memory.unsent.capacity_for(caller) {
             drop(reserved);
@@ -132,7 +132,7 @@ fn encoded(message: Framed, compresses: bool) -> Result<Bytes, Status> {
     Ok(if compresses { message.gzip()? } else { message }.into_bytes())
 }
 
-/// Writes the rest of the message around the encoded keys, without moving them.
+/// Frames a chunk as a message by writing the other fields before and after its encoded keys, without copying the keys.
 fn frame_chunk(
     header: pb::ResponseHeader,
     Chunk { kvs: mut out, more, count, final_revision: last, .. }: Chunk,
@@ -172,7 +172,8 @@ async fn stream_sorted(
     }))
 }
 
-/// Encodes a response as messages with about `bytes` of keys, and at least one key if any are left.
+/// Splits a response into encoded messages with about `bytes` bytes of keys each. Each message contains at least one
+/// key, unless no keys are left.
 fn split(mut whole: RawRangeResponse, bytes: usize, compresses: bool) -> Result<Bytes, Status> {
     let length = whole.wire_len();
     let count = (length / bytes.max(1)).min(whole.kvs.len()) + 1;

@@ -1,7 +1,7 @@
 //! `etcdserverpb.Lease/LeaseKeepAlive`: reads renewals, checks their permissions, and sends their responses.
 //!
 //! ```text
-//! requests that are there ──> batch ──> Renewals ──> responses
+//! requests received so far ──> batch ──> Renewals ──> responses
 //! ```
 //! The stream keeps reading requests while earlier renewals are pending. The renewals themselves are implemented in
 //! [`etched_member::leases`].
@@ -78,8 +78,8 @@ async fn run(
         sleep(STOP_GRACE).await;
         // Keep renewing while Lock calls delay shutdown, even if they are on this same connection.
         api.locking.closed().await;
-        // A slow client prolongs shutdown, and a client without another endpoint must not lose its lease during that
-        // time.
+        // Keep renewing until all other connections have drained. A slow client can prolong shutdown, and a client
+        // without another endpoint must not lose its lease during that time.
         connection.drain_guard.take();
         api.draining.closed().await;
     });
@@ -116,7 +116,7 @@ async fn run(
                 end = refused.map(|error| Err(error.into())).or(ended);
                 renewals.add(&ids);
                 if ids.len() == BATCH_MAX {
-                    // There may be more requests, but other tasks of this thread get their turn first.
+                    // More requests may be waiting, but let the other tasks on this thread run first.
                     yield_now().await;
                 }
             }
@@ -125,8 +125,8 @@ async fn run(
     end.unwrap_or(Ok(()))
 }
 
-/// Returns a redirect once a renewal has waited for half an election timeout on a member that lacks a quorum. The
-/// client abandons its lease unless another member renews it soon.
+/// Returns a redirect error once a renewal has waited for half an election timeout on a member that lacks a quorum. The
+/// client abandons its lease unless another member renews the lease soon.
 async fn give_up(member: &MemberState, waits_since: Option<Instant>) -> Option<Error> {
     let deadline = waits_since? + member.config.election_timeout / 2;
     member.lifecycle.wait_for(Phase::lacks_quorum).await;
@@ -134,8 +134,8 @@ async fn give_up(member: &MemberState, waits_since: Option<Instant>) -> Option<E
     member.lifecycle.phase().lacks_quorum().then_some(Error::Redirect)
 }
 
-/// Waits for a request, then reads all others that have already arrived, up to `most`. Returns the stream's result if
-/// it has ended. Cancel safe: a dropped future has consumed no request.
+/// Waits for one request, then reads any further requests that have already arrived, up to `most` in total. Returns the
+/// stream's result if the stream has ended. Cancel safe: a dropped future has consumed no request.
 async fn read(
     api: &Api,
     origin: CallContext,
@@ -191,9 +191,9 @@ async fn send(
     responses.flush().await
 }
 
-/// Waits until permission revocations that precede this stream are applied. No lease may expire because this member
-/// lags or its disk hangs. The wait is therefore limited to a tenth of the shortest remaining TTL, and to half an
-/// election timeout.
+/// Waits until this member has applied all permission revocations that were committed before the stream was opened. A
+/// lease must not expire because this member lags or its disk hangs, so the wait is limited to a tenth of the shortest
+/// remaining TTL, and to half an election timeout.
 async fn catch_up(member: &MemberState, ids: &[i64]) {
     let seconds = ids.iter().filter_map(|id| {
         let lease = member.lessor().time_to_live(*id, member.now(), false)?;
@@ -205,7 +205,8 @@ async fn catch_up(member: &MemberState, ids: &[i64]) {
     let _ = tokio::time::timeout(max_wait, member.wait_for_linearizable_read()).await;
 }
 
-/// Removes the first lease that the caller may not renew, and all later ones. Returns the reason.
+/// Removes the first lease that the caller may not renew from `ids`, along with all later leases. Returns the reason
+/// for the rejection.
 async fn remove_refused(
     member: &MemberState,
     credentials: &Credentials,
@@ -227,8 +228,8 @@ async fn remove_refused(
     Some(refused.1)
 }
 
-/// Finds the first lease that the caller may not renew, and the reason. The caller must be known, and must have the
-/// permission to write all keys of the lease.
+/// Returns the index of the first lease that the caller may not renew, and the reason. To renew a lease, the caller
+/// must be authenticated and must have write permission for all keys of the lease.
 fn first_refused(
     member: &MemberState,
     credentials: &Credentials,

@@ -1,7 +1,7 @@
 //! Implements `etcdserverpb.Maintenance.Snapshot`.
 //!
 //! ```text
-//! thread: open a view, measure, encode ──messages──> task: send at the client's pace, or time out ──> HTTP/2 stream
+//! thread: open a view, compute size, encode ──messages──> task: send at client's pace, or time out ──> HTTP/2 stream
 //! ```
 
 use std::io;
@@ -27,20 +27,21 @@ use etched_net::grpc::{self, Body, ChunkSource, GrpcRequestBody, Method, push_fr
 
 /// Messages are batched into chunks of this many bytes, to avoid a thread wake-up per message.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Chunks that may wait for the client.
+/// Maximum number of chunks queued for the client.
 const CHANNEL_CAPACITY: usize = 2;
-/// Maximum memory for measuring a snapshot with the key index. A store with more records is read twice instead.
+/// Maximum memory for computing a snapshot's size from the key index. If the database has too many records for this
+/// limit, it is read twice instead: first to compute the size, and then to send the data.
 const MEASURING_BYTES_MAX: usize = 64 << 20;
-/// A snapshot that starts while no other is running may use the memory limit divided by this for measuring. All other
-/// snapshots share a second budget of the same size.
+/// The memory limit divided by this number is the budget for computing the size of a snapshot that starts while no
+/// other snapshot is running. All other snapshots share a second budget of the same size.
 const MEASURING_MEMORY_DIVISOR: usize = 16;
 /// How long a client may go without reading. The database file cannot reuse pages during a snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The total time for which a client may stall the snapshot. Each chunk that it reads refills this budget ([`REFILL_BYTES_PER_SECOND`]),
-/// up to this maximum. After the budget is used up, the client is cut off once a quarter of the free disk space is
-/// gone.
+/// The total time for which a client may stall the snapshot. Each chunk that the client reads refills this budget (see
+/// [`REFILL_BYTES_PER_SECOND`]), up to this maximum. After the budget is used up, the snapshot is aborted once free
+/// disk space has shrunk by a quarter since the snapshot began.
 const STALL_BUDGET: Duration = Duration::from_secs(15 * 60);
-/// Reading this many bytes refills the budget by one second. That is a third of the rate of a 100 Mbit/s link.
+/// Reading this many bytes adds one second to the stall budget. This rate is a third of the speed of a 100 Mbit/s link.
 const REFILL_BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// A chunk of framed messages, and the number of messages in it.
@@ -88,7 +89,7 @@ pub(crate) async fn snapshot(
     ending.stream(SnapshotStream { api, parts, ended: false }, encoding, deadline)
 }
 
-/// Opens a view of the store that has all acknowledged writes.
+/// Opens a view of the database that contains all acknowledged writes.
 async fn open(api: &Api) -> Result<(Arc<View>, OwnedSemaphorePermit), Status> {
     let permit = Arc::clone(&api.snapshots).acquire_owned().await;
     let permit = permit.map_err(|_| Error::Stopped)?;
@@ -143,9 +144,10 @@ fn send(
     Ok(())
 }
 
-/// Forwards chunks to the client until it reads so slowly that it costs too much disk space. The producer thread then
-/// notices that the receiver is gone. During shutdown, this continues for as long as other requests do. Only time spent
-/// waiting for the client counts, not time spent producing chunks.
+/// Forwards chunks to the client, and gives up if the client reads so slowly that the snapshot ties up too much disk
+/// space. The producer thread then stops, because its channel is closed. During shutdown, forwarding continues for as
+/// long as other requests may run. Only time spent waiting for the client counts as a stall, not time spent producing
+/// chunks.
 async fn forward_chunks(
     mut chunks: mpsc::Receiver<Messages>,
     to: mpsc::Sender<Messages>,
@@ -165,7 +167,9 @@ async fn forward_chunks(
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
                 Err(_) => {
-                    tracing::warn!("a client takes a snapshot too slowly; giving it up");
+                    tracing::warn!(
+                        "a client is reading a snapshot too slowly; aborting the snapshot"
+                    );
                     return;
                 }
             }
@@ -180,7 +184,7 @@ async fn forward_chunks(
     }
 }
 
-/// The body of the response. An end without [`END`] is an error.
+/// The response body. If the channel closes before [`END`] arrives, the stream ends with an error.
 struct SnapshotStream {
     api: Arc<Api>,
     parts: mpsc::Receiver<Messages>,

@@ -143,8 +143,8 @@ impl Write {
         let request = self.decode()?;
         let is_allowed = || api.member.authorize(credentials, Action::Txn(&request)).is_ok();
         if !is_allowed() {
-            // Apply will reject the request with etcd's error. Nothing that an unauthorized caller observes may depend
-            // on the keys.
+            // The apply step will reject the request with etcd's error. Discard the estimate, so that an unauthorized
+            // caller cannot learn anything about the keys from how the request is handled.
             self.estimate = Estimate::default();
             return Ok((Reservation::Whole(None), None));
         }
@@ -157,7 +157,8 @@ impl Write {
         let bytes = self.estimate.response_bytes;
         let pool = &api.memory.write_responses;
         if exceeded_limit(api, bytes).is_some() {
-            // Even a leader may have been replaced, and would measure keys that are deleted already.
+            // Catch up even on the leader. It may have been deposed, and would then measure keys that have already been
+            // deleted.
             api.writes.catch_up(&mut self.origin).await?;
             if is_allowed() {
                 check_size(api, caller, self.estimate, || request.clone()).await?;
@@ -188,8 +189,8 @@ impl Write {
     }
 }
 
-/// Releases the memory borrowed from the read pool once its permit must be released, because reads must not wait for a
-/// write's quorum.
+/// Releases the memory borrowed from the `reads` pool once its permit has expired and other requests are waiting. Reads
+/// must not be blocked by a write that is waiting for a quorum.
 async fn release_when_due(borrowed: &mut Option<MemoryPermit>) -> Infallible {
     while borrowed.as_ref().is_some_and(|permit| !permit.must_release()) {
         tokio::time::sleep(POLL_INTERVAL).await;

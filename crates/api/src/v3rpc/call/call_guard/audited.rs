@@ -18,7 +18,8 @@ pub(super) struct AuditedCall {
     method: Method,
     credentials: Credentials,
     address: Option<SocketAddr>,
-    /// Resolved on receipt of the request if the call may write, because the write can invalidate the call's token.
+    /// The user and address of the caller. For a call that may write, they are resolved when the request arrives,
+    /// because the write can invalidate the call's token.
     origin: Option<Origin>,
     request: Option<Bytes>,
     has_ended: bool,
@@ -72,7 +73,8 @@ impl AuditedCall {
         audit.on_call_end(&origin, self.method.path(), self.request.as_ref(), outcome);
     }
 
-    /// Whether `status` counts as a rejection. A client giving up, or a stream ending at shutdown, does not.
+    /// Whether `status` counts as a rejection by the server. Cancellation by the client, an expired deadline, and the
+    /// end of a stream at shutdown are not rejections.
     fn is_refusal(&self, status: &Status) -> bool {
         match status.code() {
             Code::Cancelled | Code::DeadlineExceeded => false,
@@ -90,8 +92,8 @@ pub(super) fn origin(
     Origin { user: member.auth.caller_name(credentials, || member.now()), address }
 }
 
-/// Whether a write that failed with this status may still be applied. Locks and elections report these errors with a
-/// different code.
+/// Whether a write that failed with this status may still be applied. Errors are matched by message, because the lock
+/// and election services report them with a different code.
 fn is_outcome_unknown(status: &Status) -> bool {
     let open = [
         Error::Timeout,

@@ -34,7 +34,7 @@ pub(crate) struct CallGuard {
     method: Method,
     code: Code,
     client: ClientCounters,
-    /// `None` with the default settings. Boxed to keep the call's future small.
+    /// The timing and audit state, which is `None` with the default settings. Boxed to keep the call's future small.
     details: Option<Box<Details>>,
     /// Whether the call's stream must end once the member has been without a leader for too long.
     pub(crate) requires_leader: bool,
@@ -48,7 +48,8 @@ struct Details {
 }
 
 impl CallGuard {
-    /// `sender` is called only if there is an audit log.
+    /// Creates the guard for a call. `sender` returns the client's credentials and address, and is called only if the
+    /// audit log is enabled.
     pub(crate) fn new(
         api: &Arc<Api>,
         method: Method,

@@ -1,19 +1,19 @@
 //! Deletes the key of a Lock or Campaign that has failed or was cancelled. A leftover key would block all other clients
 //! until its lease ends.
 //!
-//! The client may have retried at another member, and may have won with the same key. The deletion is therefore
-//! conditional:
+//! The client may have retried the call at another member, and may have won the lock or election with the same key. The
+//! deletion is therefore conditional:
 //!
 //! | case | the key is deleted if |
 //! | --- | --- |
-//! | within the request timeout, for a key that had not won at its last local put | no retry has put the key since |
-//! | all other cases | the same holds, and an older key exists, so no call can have won with this key |
+//! | within the request timeout, if the key had not won when this member last put it | no retry has put the key since |
+//! | otherwise | no retry has put the key since, and an older key exists, so that no call can have won with this key |
 //!
-//! After the timeout, the second row also protects a call that was retried at an etcd member, which does not put the
-//! key again.
+//! After the timeout, the condition on an older key also protects a call that was retried at a member running etcd,
+//! because etcd does not put the key again.
 //!
-//! The deletion is retried, because there may be no leader, or apply may reject it after users or roles have changed.
-//! After a restart to install a snapshot, [`resume_cleanups`] resumes it.
+//! The deletion is retried, because there may be no leader, or the apply step may reject it after users or roles have
+//! changed. After a restart to install a snapshot, [`resume_cleanups`] resumes pending deletions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,8 +39,8 @@ use pb::request_op;
 
 /// Initial backoff before a deletion is retried. It doubles with each retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
-/// Maximum backoff. The number of pending deletions is bounded, because a call that needs such a key waits instead of
-/// adding another deletion.
+/// Maximum backoff. The number of pending deletions is bounded, because a new call for a key that is being deleted
+/// waits instead of adding another deletion.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// A key that no call of this member needs any more.
@@ -54,14 +54,15 @@ pub(super) struct AbandonedKey {
 pub(super) struct Cleanup {
     key: AbandonedKey,
     outcome: oneshot::Receiver<Outcome>,
-    /// The member drops the proposal if it has not forwarded it by this time.
+    /// The member drops the proposal if it has not been forwarded to the leader by this time.
     deadline: Instant,
     is_late: bool,
 }
 
 /// Resumes the deletions that the previous run left in [`Api::held_keys`]. Must be called before clients are served.
 ///
-/// The restart made clients retry at other members, so the outcome depends on whether those members put the key again.
+/// The restart made clients retry their calls at other members. Whether a key can be deleted safely therefore depends
+/// on whether those members run a release that puts the key again on a retry.
 pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
     let deletions = api.held_keys.pending_deletions();
     if deletions.is_empty() {
@@ -74,18 +75,18 @@ pub fn resume_cleanups(local: &LocalSet, api: &Arc<Api>) {
         let peers = peer_releases(&api.member, timeout / 2).await;
         for PendingDeletion { key, last_put, abandoned_at, has_campaign } in deletions {
             let late_at = match peers {
-                // Every retried call has put the key again, however long the restart took.
+                // All peers put the key again on a retry, so the deletion is safe however long the restart took.
                 PeerReleases::AllRecent => Instant::now() + timeout,
-                // A Campaign waiting at an etcd member would win without its key, alongside the next candidate. An
-                // unreachable peer may be such a member.
+                // A Campaign waiting at an etcd member would still win if its key were deleted, at the same time as
+                // the next candidate, so keep the key. An unreachable peer may be running etcd.
                 PeerReleases::SomeUnreachable | PeerReleases::SomeOlder if has_campaign => {
                     api.held_keys.finish_deletion(&key);
                     continue;
                 }
                 // Use the same deadline as for a cancelled call.
                 PeerReleases::SomeUnreachable => abandoned_at + timeout,
-                // A Lock may have won at that peer with this key. A Lock that is still waiting fails once the key is
-                // deleted.
+                // A retried Lock may have acquired the lock with this key at the older peer, so use the stricter
+                // condition immediately. A Lock that is still waiting there fails once the key is deleted.
                 PeerReleases::SomeOlder => abandoned_at,
             };
             let slash = key.iter().rposition(|byte| *byte == b'/').expect("a key is name/lease");
@@ -118,8 +119,8 @@ impl Cleanup {
         loop {
             match timeout_at(deadline, outcome).await {
                 Ok(Ok(outcome)) if outcome.result.is_ok() => break,
-                // The raft thread has exited. If the member restarts on a snapshot, it will find the key in
-                // `held_keys`.
+                // The raft thread has exited. After a restart to install a snapshot, the member finds the key in
+                // `held_keys` and resumes the deletion.
                 Ok(Err(_)) if restarts() => return,
                 Ok(Err(_)) => break,
                 Ok(Ok(_)) | Err(_) => {}
@@ -162,7 +163,7 @@ impl AbandonedKey {
         }
     }
 
-    /// Builds a comparison that holds if no key under the same name was created before this one.
+    /// Builds a comparison that holds if no key with the same lock or election name was created before this key.
     fn compare_oldest(&self) -> pb::Compare {
         pb::Compare {
             result: CompareResult::Greater as i32,

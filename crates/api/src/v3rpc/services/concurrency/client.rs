@@ -1,4 +1,4 @@
-//! An in-process client through which the lock and election services use this member, with their caller's permissions.
+//! An in-process client that the lock and election services use to access this member with their caller's permissions.
 
 use std::sync::Arc;
 
@@ -63,7 +63,7 @@ impl Client {
     }
 }
 
-/// Returns the lease that a call names, or grants a new one.
+/// Returns the lease ID that the request specifies, or grants a new lease if it specifies none.
 pub(super) async fn lease_or_grant(client: &Client, named: i64) -> Result<i64, Status> {
     if named != etched_lease::NO_LEASE {
         return Ok(named);
@@ -76,7 +76,7 @@ pub(super) async fn lease_or_grant(client: &Client, named: i64) -> Result<i64, S
     Ok(id)
 }
 
-/// The key of `lease` under `name`, and the prefix of all keys of that name.
+/// Returns the key for `lease` under the lock or election `name`, and the prefix of all keys under that name.
 pub(super) fn key_and_prefix(name: &[u8], lease: i64) -> (Bytes, Bytes) {
     let prefix = [name, b"/"].concat();
     let sign = if lease < 0 { "-" } else { "" };
@@ -137,7 +137,8 @@ pub(super) async fn transact(
     }
 }
 
-/// Reads `ranges` in a single linearizable read. Also returns the revision of the read.
+/// Reads `ranges` in a single linearizable read. Returns the first key-value pair of each range, and the revision of
+/// the read.
 pub(super) async fn read_linearizable(
     client: &Client,
     ranges: Vec<pb::RangeRequest>,

@@ -115,7 +115,8 @@ type Value = (pb::ResponseHeader, KeyValue);
 struct Observer {
     client: Client,
     name: Bytes,
-    /// The key and the revision of the last value sent. The next leader may have put its key before that revision.
+    /// The key and mod revision of the last value sent. The key is needed too, because the next leader may have put its
+    /// key before that revision.
     last: Option<(Bytes, i64)>,
     /// Watches the key of the leader, while one is known.
     watch: Option<KeyWatch>,
@@ -155,7 +156,7 @@ impl Observer {
         Ok(Some((self.client.member.header(revision), leader)))
     }
 
-    /// Waits for the next value of the leader. None if its key is deleted, or if the watch has ended.
+    /// Waits for the leader's next value. Returns `None` if the leader's key is deleted or the watch has ended.
     async fn stream_leader_values(&mut self, mut watch: KeyWatch) -> Result<Option<Value>, Status> {
         let put = watch.next().await?.filter(|(_, event)| event.r#type() == EventType::Put);
         self.watch = put.is_some().then_some(watch);

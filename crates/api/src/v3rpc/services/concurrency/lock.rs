@@ -51,9 +51,9 @@ async fn unlock(client: &Client, request: UnlockRequest) -> Result<UnlockRespons
     Ok(UnlockResponse { header: Some(client.member.header(revision)) })
 }
 
-/// Deletes the key only if it still has the create revision known to this member. The proposal may be delayed until the
-/// client has unlocked at another member and reacquired the lock. Returns None in a single-member cluster, or if the
-/// caller may not read the key.
+/// Deletes the key only if it still has the create revision that this member currently sees. The condition is needed
+/// because the proposal may be delayed until after the client has unlocked at another member and reacquired the lock.
+/// Returns `None` without deleting anything in a single-member cluster, or if the caller may not read the key.
 async fn release_known_key(client: &Client, key: &Bytes) -> Result<Option<i64>, Status> {
     let range = pb::RangeRequest { key: key.clone(), ..Default::default() };
     let has_peers = client.member.cluster().members.len() > 1;
@@ -63,8 +63,8 @@ async fn release_known_key(client: &Client, key: &Bytes) -> Result<Option<i64>, 
         if reply.succeeded {
             return Ok(Some(revision));
         }
-        // This member was behind and has now caught up. If the client has disconnected, the key may belong to a lock
-        // that it acquired later.
+        // The comparison failed because this member was behind, and it has now caught up. Do not retry if the client
+        // has disconnected, because the key may belong to a lock that the client acquired later.
         if has_client_closed() {
             return Err(Status::cancelled("context canceled"));
         }

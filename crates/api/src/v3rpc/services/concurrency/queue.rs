@@ -1,13 +1,14 @@
 //! Queues a call for a lock or an election by putting a key under its name, and waits until that key is the oldest.
 //!
 //! ```text
-//! KeyGuard ──enqueue──> QueuedKey ──> the call ──keep()──> the key stays
-//!   └── Cleanup <──dropped── an error, or the client has gone
+//! KeyGuard ──enqueue──> QueuedKey ──wait──> the call wins ──keep()──> the key remains
+//!   └──dropped after an error or a client disconnect──> Cleanup deletes the key
 //! ```
 //!
-//! Calls with the same lease share one key, which the last of them releases ([`crate::state::Api::held_keys`]). In a
-//! cluster, a call that finds its key already present puts it again. This invalidates the [`Cleanup`] of an earlier
-//! call at another member. A call that wins also puts the key again if another call has put it since.
+//! Calls with the same name and lease share one key, and the last of these calls to finish cleans it up
+//! ([`crate::state::Api::held_keys`]). In a cluster, a call whose key already exists puts the key again. The new mod
+//! revision invalidates the [`Cleanup`] of an earlier call at another member. A call that wins also puts the key again
+//! if another call has modified the key in the meantime.
 
 use bytes::Bytes;
 use etched_apply::error::Error;
@@ -33,15 +34,15 @@ struct KeyGuard {
     client: Client,
     prefix: Bytes,
     key: Bytes,
-    /// The revision at which this call last put the key. In a single-member cluster, a call that finds an existing key
-    /// adopts that key's revision.
+    /// The revision at which this call last put the key. In a single-member cluster, a call does not put an existing
+    /// key again, so this is the existing key's mod revision.
     modified: i64,
     /// Hands the cleanup to the task that retries the deletion.
     cleanup_sender: Option<oneshot::Sender<Cleanup>>,
 }
 
-/// A place in the queue. If it is dropped before [`QueuedKey::keep`], by an error or because the client has left, the
-/// key is deleted.
+/// A key that is queued for a lock or election. If this value is dropped before [`QueuedKey::keep`] is called, because
+/// of an error or a client disconnect, the key is deleted.
 pub(super) struct QueuedKey {
     claim: KeyGuard,
     pub(super) key: Bytes,
@@ -140,7 +141,7 @@ impl QueuedKey {
         }
     }
 
-    /// Waits until this key or the one before it is deleted, or until the watch ends.
+    /// Waits until this key or its predecessor `older` is deleted, or until the watch ends.
     async fn wait_for_deletion(&self, older: Bytes, revision: i64) -> Result<(), Status> {
         let of = |key| pb::RangeRequest { key, ..Default::default() };
         let watched = [of(older), of(self.key.clone())];
@@ -175,7 +176,7 @@ impl KeyGuard {
             let created = found.as_ref().map_or(taken, |kv| kv.create_revision);
             let is_queued = match found {
                 None => true,
-                // A cancelled call must not take the key over from the client's retry.
+                // A cancelled call must not put the key again, because the client's retry may now be using the key.
                 Some(_) if is_cancelled() => false,
                 Some(kv) if value.as_ref().is_some_and(|value| *value != kv.value) => {
                     self.put_again(created, put.clone()).await?
@@ -231,7 +232,7 @@ impl KeyGuard {
         self.put_again(created, put).await
     }
 
-    /// Returns false if the key with this create revision is gone.
+    /// Puts the key if it still has the create revision `created`. Returns false if that key no longer exists.
     async fn put_again(&mut self, created: i64, put: pb::PutRequest) -> Result<bool, Status> {
         let (reply, modified) = transact(&self.client, &put_txn(created, put)).await?;
         if reply.succeeded {

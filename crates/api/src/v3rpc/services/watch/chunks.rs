@@ -34,7 +34,8 @@ impl Chunks {
         self.replies.is_empty() && !self.is_inside_message()
     }
 
-    /// Estimates the size of the next chunk, because a buffer that grows copies its events again.
+    /// Estimates the size of the next chunk, so that its buffer can be preallocated. Growing the buffer would copy the
+    /// events again.
     fn capacity(&self, bytes: usize) -> usize {
         let later = self.replies.iter().flat_map(|reply| &reply.events);
         let mut capacity = 0;

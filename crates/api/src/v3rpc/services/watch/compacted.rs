@@ -1,7 +1,7 @@
 //! Delays the cancellation of a watcher whose start revision is compacted.
 //!
-//! etcd finds such watchers in a loop that runs every 100 ms. Some clients repeat the watch without a pause, and only
-//! that delay keeps them from spinning. The other responses of the stream do not wait.
+//! etcd finds such watchers in a loop that runs every 100 ms. Some clients recreate a cancelled watch immediately, and
+//! only that delay keeps them from busy-looping. The other responses on the stream are not delayed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ impl CompactedTimer {
 
     /// Called after a watcher was created. `now` is the member's clock.
     pub(super) fn start_if_needed(&mut self, stream: &Arc<Stream>, now: Duration) {
-        // The task runs on this thread, so one that has not finished will report the new watcher too.
+        // The timer task runs on this thread, so if it has not finished yet, it will report the new watcher too.
         if self.0.as_ref().is_none_or(JoinHandle::is_finished) && stream.has_unreported() {
             let stream = Arc::downgrade(stream);
             self.0 = Some(tokio::task::spawn_local(async move {
@@ -36,8 +36,8 @@ impl CompactedTimer {
     }
 }
 
-/// All streams share the periods, so a client gains nothing by opening a new stream, and a single watch waits half a
-/// period on average.
+/// Returns the time until the next 100 ms boundary. All streams use the same boundaries, so a client gains nothing by
+/// opening a new stream, and a single watch waits half a period on average.
 fn until_next_period(now: Duration) -> Duration {
     Duration::from_millis((PERIOD_MILLIS - now.subsec_millis() % PERIOD_MILLIS).into())
 }

@@ -56,7 +56,8 @@ use pb::watch_request::RequestUnion;
 
 /// Once more bytes than this are queued for a slow client, its watchers catch up from the store later.
 const OUTBOX_BYTES: usize = 1 << 20;
-/// Under a memory limit, a new stream's outbox is limited to its share of the budget, but to no less than this.
+/// The minimum size of a stream's response queue (its outbox). Under a memory limit, a new stream's outbox is limited
+/// to its share of the event budget, but is never smaller than this.
 const OUTBOX_BYTES_MIN: usize = 8 << 10;
 /// The size of a chunk handed to the connection. With many streams, chunks shrink to each stream's share of the budget,
 /// down to the minimum.
@@ -111,7 +112,7 @@ pub(crate) fn watch(
     response
 }
 
-/// Handles the client's requests. The response stream stays open after the client closes its side.
+/// Handles the client's requests. The response stream stays open after the client has half-closed the stream.
 async fn handle_requests(
     api: Arc<Api>,
     origin: CallContext,
@@ -129,8 +130,8 @@ async fn handle_requests(
         poll_fn(|cx| stream.poll_capacity(cx)).await;
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
-                // A watch from the current revision must not wait, because it would miss the events that occur during
-                // the wait.
+                // Catch up only for an explicit start revision. A watch that starts at the current revision must not
+                // wait, because it would miss the events that occur during the wait.
                 if create.start_revision > 0 && !has_caught_up {
                     // Boxed to keep idle streams small. Timeouts are retried, so a lagging member delays events but
                     // never fails the watch.
@@ -160,8 +161,8 @@ async fn handle_requests(
     Ok(())
 }
 
-/// Sends progress notifications. Each interval is up to a tenth longer, so that streams do not all send at the same
-/// time.
+/// Sends periodic progress notifications. The interval is lengthened by up to 10% of jitter, so that streams do not all
+/// send at the same time.
 async fn tick(member: Arc<MemberState>, stream: Arc<Stream>) {
     let interval = member.config.watch_progress_interval;
     let jitter = interval / 10 * (member.raft.next_id() % 11) as u32 / 10;
@@ -189,7 +190,8 @@ struct WatchResponses {
     requests_ended: bool,
     ignores_cancellations: bool,
     chunks: Chunks,
-    /// Sent after `chunks`. Boxed to keep an idle stream small.
+    /// A response that is sent after `chunks`, and whose events may be spilled to disk. Boxed to keep an idle stream
+    /// small.
     spillable: Option<Box<SpillableMessage>>,
     caller: CallerId,
     /// Set while a failpoint holds `chunks` back.

@@ -1,11 +1,13 @@
 //! The progress window: for a short time after a progress request, a stream's watchers are notified of new revisions.
 //!
-//! kube-apiserver serves a consistent read once its watch has reached the store's revision, and requests progress at
-//! most every 100 ms. The window covers the time until it may request again. It follows this member's revision, so it
-//! works whichever member has served the read.
+//! kube-apiserver serves a consistent read from its cache once its watch has reached etcd's current revision, and it
+//! requests progress at most every 100 ms. The window lasts until kube-apiserver may send its next request. The
+//! notifications follow this member's revision, so they work regardless of which member kube-apiserver obtained the
+//! revision from.
 //!
-//! This module only decides when to notify. The hub decides which watchers may be notified, and queues each notification
-//! behind their events. A notification that is left out costs the client only the wait for its next request.
+//! This module only decides when to notify. The watch hub decides which watchers may be notified, and queues each
+//! notification behind their events. If a notification is skipped, the client merely has to wait until its next
+//! progress request.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -34,8 +36,8 @@ pub(super) struct ProgressWindow {
 }
 
 impl ProgressWindow {
-    /// The gRPC proxy gets no windows. It also requests progress for itself, and would forward the notifications to
-    /// clients that never asked.
+    /// Creates a closed window. Windows are disabled for the gRPC proxy, because the proxy also requests progress for
+    /// its own purposes, and would forward the notifications to clients that never asked for them.
     pub(super) fn new(api: &Api, is_proxy: bool) -> Self {
         let is_enabled = !is_proxy && api.member.config.has(Gate::EagerWatchProgress);
         Self { is_enabled, task: None }
@@ -80,7 +82,7 @@ async fn run(stream: &Stream, budget: &ProgressBudget, mut revision: i64) {
         if count > 0 {
             let now = Instant::now();
             let Some(send_at) = budget.reserve(now, revision, count, end) else { return };
-            // A timer would wait for the next full millisecond.
+            // Do not sleep unless necessary, because a timer rounds up to the next full millisecond.
             if send_at > now {
                 sleep_until(send_at).await;
             }

@@ -1,6 +1,7 @@
 //! Sends a watch response whose events are in the hub's spill buffer, in chunks.
 //!
-//! Such a message is never compressed, because each stream would need a copy of it. gRPC allows this for any message.
+//! Such a message is never compressed, because each stream would need its own compressed copy. gRPC allows any message
+//! on a compressed stream to be sent uncompressed.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -15,7 +16,7 @@ use crate::v3rpc::read_pool::on_read_pool_with_cost;
 
 type ReadFuture = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
-/// The rest of one message.
+/// The unsent part of one watch response.
 pub(super) struct SpillableMessage {
     /// The bytes before the events. They are sent with the first chunk, so that a failure to read that chunk can still
     /// be reported as a status.
@@ -37,7 +38,7 @@ impl SpillableMessage {
         self.head.is_none()
     }
 
-    /// The next piece, of about `bytes`.
+    /// Returns the next chunk, of about `bytes` bytes.
     pub(super) fn poll_chunk(
         &mut self,
         cx: &mut Context<'_>,
