@@ -26,12 +26,12 @@ pub struct ClientConfig {
 pub struct Timeouts {
     /// Timeout for connecting, including the TLS handshake.
     pub dial: Duration,
-    /// Timeout for a short request. `None` leaves it to the caller.
+    /// Timeout for a short request. With `None`, the code that sends the request chooses a default.
     pub command: Option<Duration>,
     /// Pause between two pings. etcd disconnects clients that ping more often than every 5 s.
     pub keepalive: Duration,
-    /// Timeout for a ping response. It is long because the thread that handles pings may be blocked writing a copy to
-    /// disk.
+    /// Timeout for a ping response. It is long because the thread that handles pings may be blocked while it writes
+    /// downloaded data to disk.
     pub keepalive_timeout: Duration,
 }
 

@@ -53,7 +53,8 @@ pub struct ClusterStatus {
     pub cluster_id: u64,
     pub revision: i64,
     pub raft_term: u64,
-    /// Enabling authentication does not change `auth_revision`.
+    /// Whether authentication is enabled. This is a separate field because enabling authentication does not change
+    /// `auth_revision`.
     pub auth_enabled: bool,
     pub auth_revision: u64,
 }

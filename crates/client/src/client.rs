@@ -74,7 +74,7 @@ impl Client {
             .ok_or(Error::Unavailable("there are no endpoints".to_owned()))
     }
 
-    /// Tries the next endpoint first from now on.
+    /// Advances to the next endpoint, which later connection attempts try first.
     pub fn fail_over(&self) {
         self.current.fetch_add(1, Ordering::Relaxed);
     }
@@ -95,7 +95,8 @@ impl Client {
         Ok(self.connect_with(Self::check_responsive).await?.0)
     }
 
-    /// As [`connect_to_any`](Self::connect_to_any), but with the token of an earlier channel: a new login needs a quorum.
+    /// Like [`connect_to_any`](Self::connect_to_any), but reuses the token of an earlier channel, because a new login
+    /// would need a quorum.
     ///
     /// # Errors
     /// As [`connect`](Self::connect).
@@ -198,15 +199,16 @@ impl Client {
         opened.map_err(|error| Error::Unavailable(error.to_string()))
     }
 
-    /// Opens an extra connection to find out whether an endpoint failed because of TLS. The request's error does not
-    /// show this, because TLS 1.3 rejects a client after the handshake. The extra connection always uses TLS, and
-    /// carries no secrets.
+    /// Opens an extra connection to find out whether an endpoint failed because of TLS. The error of the failed request
+    /// does not show the cause, because in TLS 1.3 the server rejects a client only after the client has completed its
+    /// handshake. The extra connection always uses TLS, and carries no secrets.
     pub async fn diagnose_tls(
         &self,
         endpoint: &Endpoint,
         lost: &str,
     ) -> Option<(String, &'static str)> {
-        // A TLS misconfiguration closes the connection. A member without a quorum either responds or stays silent.
+        // These errors are not caused by TLS. A TLS misconfiguration closes the connection, whereas a member without a
+        // quorum either returns an error or does not respond.
         if lost == NO_RESPONSE || lost.starts_with("etcdserver:") || lost.contains("deadline") {
             return None;
         }
@@ -215,7 +217,7 @@ impl Client {
                 Ok(stream) => stream,
                 Err(error) => return Err((hint_for(&error), error)),
             };
-            // If the server has closed the connection, its alert can still be read.
+            // Ignore write errors. If the server has closed the connection, its TLS alert can still be read.
             let _ = stream.write_all(PREFACE).await;
             let _ = stream.flush().await;
             let read = stream.read_u8().await;

@@ -1,6 +1,6 @@
 //! Connects to etcd's client API, using addresses in the formats that etcd's client accepts.
 //!
-//! The scheme of an address determines whether TLS is used. Without a scheme, the configuration does.
+//! The scheme of an address determines whether TLS is used. For an address without a scheme, the TLS settings decide.
 
 use std::fmt;
 use std::io;
@@ -71,7 +71,7 @@ impl Endpoint {
         let port = authority.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
         match &*scheme {
             "unix" | "unixs" => Ok(()),
-            "" | "http" | "https" if authority.contains('@') => Err("a user belongs in --user"),
+            "" | "http" | "https" if authority.contains('@') => Err("specify the user with --user"),
             "" | "http" | "https" => port.map(drop).ok_or("it needs a port, such as 2379"),
             _ => Err("its scheme must be http, https, unix or unixs"),
         }

@@ -48,7 +48,7 @@ impl Error {
         }
     }
 
-    /// Whether the cluster requires authentication and the request named no user.
+    /// Whether the request failed because the cluster requires authentication and no user was specified.
     pub fn needs_user(&self) -> bool {
         matches!(self, Self::Unauthenticated(message) if message.ends_with(NO_USER))
     }

@@ -18,7 +18,7 @@ const PAGE_BYTES_MAX: usize = 8 << 20;
 
 pub struct MetricsPage {
     pub text: String,
-    /// The header `Date`, which shows the member's clock.
+    /// The `Date` header, which shows the time on the member's clock.
     pub date: Option<String>,
 }
 
@@ -32,7 +32,7 @@ pub async fn metrics_page(
 ) -> io::Result<MetricsPage> {
     let response = timeout(RESPONSE_TIMEOUT, get(endpoint, tls)).await??;
     if !response.status().is_success() {
-        return Err(io::Error::other(format!("/metrics answers with {}", response.status())));
+        return Err(io::Error::other(format!("/metrics responded with {}", response.status())));
     }
     let date =
         response.headers().get(header::DATE).and_then(|it| it.to_str().ok()).map(str::to_owned);

@@ -24,7 +24,7 @@ pub struct Watch {
 /// Why a watch has ended.
 #[derive(Debug)]
 pub enum WatchError {
-    /// Events that the watch has not sent were removed by the compaction at this revision.
+    /// The compaction at this revision removed events that the watch had not delivered yet.
     Compacted(i64),
     Failed(Error),
 }

@@ -1,14 +1,14 @@
-//! Coalesces the writes of a connection during one turn (one poll of its task) into a few large writes.
+//! Coalesces the writes that a connection makes during one poll of its task into a few large writes.
 //!
 //! ```text
-//! HTTP/2 ── a write for each frame ──> BufferedSocket (keeps up to BUFFERED_BYTES_MAX) ──> kernel
-//!    └────────── one turn, driven by `run_buffered` ──────────┘ at the turn's end, or when full
+//! HTTP/2 ── one write per frame ──> BufferedSocket (buffers up to BUFFERED_BYTES_MAX) ──> kernel
+//!    └────────── one poll, driven by `run_buffered` ──────────┘ flushed after the poll, or when full
 //! ```
-//! The HTTP library flushes after each frame of data. On a connection with many streams, that is a system call and a
-//! packet for each stream. Here a flush waits for the end of the turn in which the connection's task runs. Nothing is
-//! held back across turns, so no response waits for another one.
+//! The HTTP library flushes after each data frame. On a connection with many streams, that would cost a system call and
+//! a packet for each stream. This module defers the flush until the current poll of the connection's task ends. No data
+//! is held back from one poll to the next, so no response waits for another response.
 //!
-//! Invariants: bytes leave in the order in which they were written. The buffer is empty at the end of a turn, unless
+//! Invariants: bytes are sent in the order in which they were written. The buffer is empty at the end of a poll, unless
 //! the socket would block; the task is then woken when the socket is writable. An idle connection holds no buffer.
 
 use std::cell::RefCell;
@@ -20,11 +20,11 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Maximum number of bytes buffered during a turn. A full buffer is written before the turn ends.
+/// Maximum number of bytes buffered during one poll. A full buffer is written before the poll ends.
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of bytes read in one turn, before the connection's streams can consume them. This keeps the HTTP
-/// library's queues short, where a small frame costs far more memory than its length. It also means that other
-/// connections wait behind only about a hundred requests from this one.
+/// Maximum number of bytes read in one poll, before the connection's streams have a chance to consume them. This keeps
+/// the HTTP library's queues short, which matters because a small queued frame costs far more memory than its length.
+/// It also means that other connections wait for only about a hundred requests from this connection.
 const READ_BYTES_MAX: usize = 32 << 10;
 /// Maximum size of a read after [`BufferedSocket::shorten_reads`]. The HTTP/1 library's buffer then stops growing at
 /// the next power of two.
@@ -166,7 +166,7 @@ struct SocketState<S> {
     send_buf: SendBuffer,
     /// Whether a write found the buffer full during the current poll of the connection.
     write_blocked: bool,
-    /// Whether the stream may have buffered data itself. TLS does that, a socket does not.
+    /// Whether the underlying stream may hold unflushed data. A TLS stream buffers data, but a plain socket does not.
     unflushed: bool,
 }
 
@@ -205,7 +205,7 @@ impl SendBuffer {
 }
 
 impl<S: AsyncWrite + Unpin> SocketState<S> {
-    /// Ready when nothing is buffered, here or in the stream.
+    /// Returns `Ready` once both the send buffer and the underlying stream have been flushed.
     fn poll_flush_all(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.send_buf.bytes.is_empty() {
             ready!(self.poll_write_buffered(cx))?;
@@ -351,7 +351,7 @@ mod tests {
         }
     }
 
-    /// Writes `parts` in one turn, with a flush after each. Returns the received bytes and the number of writes.
+    /// Writes `parts` in one poll, with a flush after each part. Returns the received bytes and the number of writes.
     async fn send(parts: Vec<Vec<u8>>, most: usize, pipe: usize) -> (Vec<u8>, usize) {
         let (near, mut far) = tokio::io::duplex(pipe);
         let writes = Rc::new(RefCell::new(0));

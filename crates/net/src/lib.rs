@@ -1,7 +1,7 @@
 //! The networking code that a member and the gRPC proxy share: sockets, TLS, HTTP/2 and gRPC framing.
 //!
 //! ```text
-//! tcp ──> tls_accept ──> gather_writes ──> http2 ──> grpc, or plain HTTP ──> a service of the caller
+//! tcp ──> tls_accept ──> gather_writes ──> http2 ──> grpc, or plain HTTP ──> the application's service
 //! ```
 //!
 //! This crate depends on neither the member nor the store.

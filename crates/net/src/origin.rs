@@ -60,8 +60,8 @@ impl CallerResolver {
         CallContext { caller: self.connection, compresses: false, waits_since: None }
     }
 
-    /// Returns the caller for these credentials, using `user` to look up the user. This grants no access: permissions
-    /// are checked for each call.
+    /// Returns the caller ID for these credentials, calling `user` to look up the user if the result is not cached. The
+    /// ID grants no access: permissions are checked separately for each call.
     pub fn caller<U: Hash>(
         &self,
         credentials: impl Hash,

@@ -1,7 +1,7 @@
 //! `/debug/pprof/`, with `--enable-pprof`: the profiles that do not need Go's runtime.
 //!
-//! Everything comes from `/proc`: CPU time by thread, the threads, the memory. Use `perf` to see where in the code the
-//! time goes. Profiles that need Go's runtime are refused with a message.
+//! All data comes from `/proc`: the CPU time of each thread, the list of threads, and memory usage. Use `perf` to find
+//! out which functions use the CPU time. Requests for profiles that need Go's runtime are rejected with an explanation.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -19,7 +19,7 @@ pub const PREFIX: &str = "/debug/pprof/";
 const DEFAULT_SECONDS: u64 = 30;
 /// Maximum length of a profile in seconds.
 const SECONDS_MAX: u64 = 600;
-/// The unit of CPU time in `/proc`. The kernel's interface fixes it.
+/// The unit of CPU time in `/proc`, which is a constant of the kernel's interface.
 const TICK: Duration = Duration::from_millis(10);
 
 /// The profiles and their descriptions.

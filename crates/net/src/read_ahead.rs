@@ -2,8 +2,8 @@
 //!
 //! rustls reads 4 KiB at a time, which costs three system calls for one large Kubernetes object.
 //!
-//! Invariant: a connection holds a buffer only while it contains unread bytes, and the buffer is no larger than the
-//! data that was read into it.
+//! Invariant: a connection holds a buffer only while there are unread bytes, and the buffer is no larger than the data
+//! that was read into it.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};

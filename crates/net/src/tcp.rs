@@ -1,7 +1,7 @@
 //! Listens on TCP addresses as Go's `net.Listen` does.
 //!
-//! For Go, `0.0.0.0`, `[::]` and an empty host are the same: all addresses of the machine, IPv4 and IPv6, on one IPv6
-//! socket. So a member with `0.0.0.0` can be reached in a pod that has IPv6 only.
+//! Go treats `0.0.0.0`, `[::]` and an empty host alike: it listens on all IPv4 and IPv6 addresses of the machine with
+//! one IPv6 socket. A member that listens on `0.0.0.0` can therefore be reached in an IPv6-only pod.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
@@ -18,7 +18,8 @@ const BACKLOG: u32 = 4096;
 /// Idle time before the first probe of a connection, and between two probes, as in etcd.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Reserves a free port by binding a socket without listening, so that another socket can still listen on the port.
+/// Reserves a free port by binding a socket to it. The socket does not listen, so another socket can still listen on
+/// the port.
 ///
 /// # Errors
 /// The host cannot be resolved, or the socket cannot be bound.

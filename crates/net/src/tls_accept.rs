@@ -1,11 +1,12 @@
-//! Accepts TLS connections: limits the handshakes, and finds the name of the client.
+//! Accepts TLS connections: limits concurrent handshakes, and extracts the client's name from its certificate.
 //!
 //! ```text
-//! socket ──(first byte, where plain and TLS share an address)──> first message ──turn──> handshake ──> names
+//! socket ──(peek, if TLS and plaintext share the address)──> ClientHello ──permit──> handshake ──> name checks
 //! ```
-//! A handshake costs more than most requests, and the client is not yet authenticated. So handshakes are limited, see
-//! [`HANDSHAKE_TIMEOUT`], [`PENDING_MAX`], [`CLIENT_HELLO_BYTES_MAX`] and [`HANDSHAKES_MAX`]. A client gets a permit
-//! only when its whole ClientHello has arrived, so clients that connect and send nothing do not block others.
+//! A handshake costs more than most requests, and the client is not yet authenticated. Handshakes are therefore limited
+//! by [`HANDSHAKE_TIMEOUT`], [`PENDING_MAX`], [`CLIENT_HELLO_BYTES_MAX`] and [`HANDSHAKES_MAX`]. A client acquires a
+//! handshake permit only when its whole ClientHello has arrived, so clients that connect and send nothing do not block
+//! other clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,7 +29,7 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use crate::reverse_dns::{AddressVerifier, Confirmation};
 
 /// The timeout of a handshake, as in etcd. It includes the wait for a permit. On an address that also accepts
-/// connections without TLS, the client has the same time for its first byte.
+/// connections without TLS, the same timeout applies to the client's first byte.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent handshakes, counted separately for clients and peers. Further connections wait for a
 /// permit. They hold only a socket and a ClientHello, and are dropped at the timeout.
@@ -36,8 +37,8 @@ const HANDSHAKES_MAX: usize = 1024;
 /// Maximum number of connections waiting for their ClientHello or a permit, counted separately for clients and peers.
 /// Beyond this, the oldest is dropped. A real client sends its ClientHello immediately.
 const PENDING_MAX: usize = 8192;
-/// Maximum size of a ClientHello. A client that sends more is dropped. The largest real ones, which contain
-/// post-quantum keys, are about two thousand bytes.
+/// Maximum size of a ClientHello. A client that sends more is disconnected. The largest ClientHellos in practice, which
+/// contain post-quantum keys, are about two thousand bytes.
 const CLIENT_HELLO_BYTES_MAX: usize = 16 << 10;
 /// The response to an HTTP/1 request without TLS. It is Go's response, so that curl and browsers show the cause.
 const PLAIN_HTTP_RESPONSE: &[u8] =
@@ -68,8 +69,8 @@ struct AcceptorState {
 pub struct TlsClient<S> {
     /// The decrypted stream.
     pub stream: TlsStream<S>,
-    /// The common name of the client's certificate, if `client_cert_auth` requires one. With only a CA file, the server
-    /// also asks for a certificate, but ignores the name in it, as in etcd.
+    /// The common name of the client's certificate, if `client_cert_auth` is set. If only a CA file is configured, the
+    /// server still asks for a certificate, but ignores its common name, as in etcd.
     pub common_name: Option<String>,
     _confirmation: Option<Confirmation>,
     _presence: Option<etched_tls::Presence>,
@@ -90,8 +91,8 @@ impl TlsAcceptor {
         Self { state: Arc::new(state), compare_names: false }
     }
 
-    /// Returns an acceptor that shares this one's limits, and also checks the names in a client's certificate against
-    /// its remote address. The check stays off if `skip_client_san_verification` is set.
+    /// Returns an acceptor that shares the limits of `self`, and also checks the names in a client's certificate
+    /// against the client's address. The check stays off if `skip_client_san_verification` is set.
     #[must_use]
     pub fn comparing_names(&self) -> Self {
         Self { compare_names: !self.tls().info().skip_client_san_verification, ..self.clone() }
@@ -191,7 +192,8 @@ impl TlsAcceptor {
         let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
         let message = format!("rejected connection on {} endpoint", self.state.endpoint);
         let error = match refusal {
-            // As in etcd, a program that only checks whether the port is open must not fill the log.
+            // Log at debug level, as etcd does, so that probes that only check whether the port is open do not fill the
+            // log.
             HandshakeError::Disconnected => {
                 tracing::debug!("remote-addr" = remote, error = "EOF", "{message}");
                 return;
@@ -337,8 +339,8 @@ struct WaitQueue {
 }
 
 impl PendingConnections {
-    /// Waits for the ClientHello and the permit of a connection. Fails if too many connections wait and this is the
-    /// oldest.
+    /// Waits for a connection's ClientHello and handshake permit. Fails if too many connections are waiting and this
+    /// connection is the oldest.
     async fn wait_for<T>(&self, first: impl Future<Output = T>) -> Result<T, HandshakeError> {
         let (guard, dropped) = self.enter();
         let waited = tokio::select! {

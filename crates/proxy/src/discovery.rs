@@ -21,7 +21,7 @@ pub struct Discovery {
     pub service_suffix: String,
     /// Whether to accept URLs without TLS, and to skip the connection check.
     pub insecure: bool,
-    /// etcd opens this file although it does not use it here, so a missing file is an error.
+    /// The CA file. etcd opens this file without using it for discovery, so a missing file is an error here too.
     pub ca_file: Option<PathBuf>,
 }
 

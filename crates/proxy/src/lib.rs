@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! gateway:    client ── TCP ──> one of the endpoints
-//! grpc:       clients ── gRPC ──> the cluster, with few watches and streams
+//! grpc:       clients ── gRPC ──> the cluster, over shared watches and streams
 //! discovery:  domain ── SRV records ──> endpoints
 //! ```
 //! The `etched` binary parses the flags, and prints the error if a proxy fails to start.

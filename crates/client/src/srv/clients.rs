@@ -7,7 +7,7 @@
 
 use super::dns::{NameServers, SrvRecord};
 
-/// Schemes, and the services that list client URLs with this scheme.
+/// Pairs of a URL scheme and the SRV service that lists the client URLs with that scheme.
 const SERVICES: [(&str, &str); 2] = [("https", "etcd-client-ssl"), ("http", "etcd-client")];
 
 /// A client URL, and the record that it comes from.

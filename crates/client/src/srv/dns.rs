@@ -4,9 +4,9 @@
 //! _etcd-server-ssl._tcp.DOMAIN ──> https://TARGET:PORT ──┐
 //! _etcd-server._tcp.DOMAIN ──────> http://TARGET:PORT ───┴──> NAME=URL, as in --initial-cluster
 //! ```
-//! SRV records contain no member names. A record belongs to the local member, and is given its name, if it matches an
-//! advertised URL by host and port or by address and port. The other members are named by number until they publish
-//! their own names.
+//! SRV records contain no member names. If a record matches one of the local member's advertised URLs, by host and port
+//! or by address and port, it is given the local member's name. The other members are given numbers as names until they
+//! publish their real names.
 //!
 //! All members of a new cluster must discover the same membership, or they form separate clusters. A new cluster
 //! therefore includes records whose hosts do not resolve yet, which etcd skips. When joining an existing cluster, the
@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use super::resolv_conf::{Hosts, ResolvConf};
 use super::resolver::{self, LookupError};
 
-/// Schemes, and the services that list the members with URLs of this scheme.
+/// Pairs of a URL scheme and the SRV service that lists the peer URLs with that scheme.
 const SERVICES: [(&str, &str); 2] = [("https", "etcd-server-ssl"), ("http", "etcd-server")];
 
 /// The settings for SRV discovery, and the identity of the local member.
@@ -56,7 +56,7 @@ pub fn find_members(wanted: &DnsDiscovery) -> Result<Vec<String>, String> {
 /// The results of the SRV and address lookups.
 struct SrvLookup<'a> {
     wanted: &'a DnsDiscovery,
-    /// Host and port of each record, or the reason why there are none, in the order of [`SERVICES`].
+    /// For each entry of [`SERVICES`], the host and port of each record, or the lookup error.
     records: [Result<Vec<(String, u16)>, String>; 2],
     /// Addresses of all hosts in the records and in the URLs of this member.
     addresses: Addresses,
@@ -84,7 +84,7 @@ impl<'a> SrvLookup<'a> {
         }
     }
 
-    /// Returns the lookup error for an advertised URL whose host is in no record and does not resolve.
+    /// Returns the lookup error for an advertised URL that matches no SRV record and whose host does not resolve.
     fn resolution_error(&self) -> Option<&String> {
         let own = self.wanted.peer_urls.iter().filter_map(|url| host_and_port(url));
         let mut unlisted = own.filter(|&(own, own_port)| {
@@ -239,7 +239,7 @@ impl NameServers {
         Ok(targets)
     }
 
-    /// The SRV records of a name, at least one, in the order of [`SrvRecord`].
+    /// Returns the SRV records for `name`, sorted by the ordering of [`SrvRecord`]. The result is never empty.
     pub(super) async fn services(&self, name: &str) -> Result<Vec<SrvRecord>, String> {
         let found = resolver::lookup(&self.conf, name, RecordType::SRV, None).await;
         let mut records = Vec::new();

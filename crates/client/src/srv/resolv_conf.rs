@@ -60,7 +60,7 @@ impl ResolvConf {
         if conf.search.is_empty() {
             conf.search.extend(hostname.split_once('.').map(|(_, domain)| without_root(domain)));
         }
-        // `domain .` only prevents the use of the host's domain.
+        // `domain .` adds no search domain. It only prevents the fallback to the domain of the host name.
         conf.search.retain(|domain| !domain.is_empty());
         conf
     }
@@ -115,7 +115,7 @@ fn read(path: &str) -> String {
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path);
     if let Err(error) = file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
-        tracing::warn!(path, %error, "cannot read a file of the resolver; using the defaults");
+        tracing::warn!(path, %error, "cannot read a resolver configuration file; using the defaults");
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -18,9 +18,10 @@ use super::resolv_conf::ResolvConf;
 
 /// The size of UDP responses that is announced with EDNS. A server truncates larger ones.
 const UDP_PAYLOAD_BYTES: u16 = 1232;
-/// Some servers exceed the announced size. The rest of a longer packet is lost.
+/// The receive buffer is larger than the announced size, because some servers exceed that size. The part of a packet
+/// that does not fit into the buffer is lost.
 const UDP_BUFFER_BYTES: usize = 4096;
-/// Flags in the third byte of a message.
+/// The QR (response) and TC (truncated) flags, which are in the third byte of a DNS message.
 const RESPONSE_AND_TRUNCATED: u8 = 0x82;
 
 /// Why a lookup has failed, with Go's texts.
@@ -70,7 +71,8 @@ impl LookupError {
     }
 }
 
-/// Returns the records of the first absolute name that has any of the requested types. The result is never empty.
+/// Tries each absolute name for `name`, and returns the records of the first that has records of a requested type. The
+/// result is never empty.
 pub(super) async fn lookup(
     conf: &ResolvConf,
     name: &str,
@@ -135,7 +137,7 @@ fn records(response: Message, record_type: RecordType) -> Result<Vec<RData>, Fai
         ResponseCode::NXDomain => return Err(Failure::NoSuchHost),
         _ => return Err(Failure::Misbehaving),
     }
-    // The server has followed aliases, so the records may have another name.
+    // Do not filter by name. The server may have followed CNAME aliases, so the records can have a different name.
     let answers = response.answers.into_iter().map(|record| record.data);
     let found: Vec<_> = answers.filter(|data| data.record_type() == record_type).collect();
     if found.is_empty() { Err(Failure::NoSuchHost) } else { Ok(found) }

@@ -22,15 +22,15 @@ pub trait ChunkSource: Send {
         false
     }
 
-    /// Whether the source compresses its messages itself. Otherwise the chunks of a compressed call must be whole
-    /// messages.
+    /// Whether the source compresses its messages itself. If it does not, and the call uses compression, each chunk
+    /// must consist of whole messages.
     fn compresses(&self) -> bool {
         false
     }
 }
 
-/// A plain HTTP response could not be completed. It is left unterminated, so that no client mistakes it for a complete
-/// response.
+/// The error for a plain HTTP response that could not be completed. The response is left unterminated, so that no
+/// client mistakes it for a complete response.
 #[derive(Debug, thiserror::Error)]
 #[error("the answer was cut short: {0}")]
 pub struct TruncatedResponse(String);

@@ -24,7 +24,7 @@ pub enum Framed {
     Large(Box<ChunkedMessage>),
 }
 
-/// A message that is sent in pieces.
+/// A message that is sent in chunks.
 pub struct ChunkedMessage {
     first: Bytes,
     rest: Pin<Box<dyn ChunkSource>>,
@@ -33,8 +33,8 @@ pub struct ChunkedMessage {
 }
 
 impl Framed {
-    /// Creates a chunked message. `first` is the first chunk, including the prefix. `rest` receives the number of
-    /// remaining bytes, and returns the source of the other chunks.
+    /// Creates a chunked message. `first` is the first chunk, including the prefix. `rest` is called with the number of
+    /// remaining bytes, and returns the source of the remaining chunks.
     pub fn chunked<S: ChunkSource + 'static>(first: Bytes, rest: impl FnOnce(usize) -> S) -> Self {
         let left = declared_len(&first) - first.len();
         if left == 0 {
@@ -48,7 +48,7 @@ impl Framed {
         }
     }
 
-    /// Attaches a summary to a chunked message. `summary` returns it in place of the full message.
+    /// Attaches a summary to a chunked message. The `summary` method then returns it in place of the full message.
     #[must_use]
     pub fn with_summary(mut self, summary: Bytes) -> Self {
         if let Self::Large(large) = &mut self {
@@ -65,7 +65,7 @@ impl Framed {
         }
     }
 
-    /// Returns the first piece, and the source of the others.
+    /// Returns the first chunk, and the source of the remaining chunks, if there are any.
     pub fn into_parts(self) -> (Bytes, Option<Pin<Box<dyn ChunkSource>>>) {
         match self {
             Self::Whole(bytes) => (bytes, None),
@@ -78,7 +78,7 @@ impl Framed {
         self.into_parts().0
     }
 
-    /// Whether the message comes in pieces.
+    /// Whether the message is sent in chunks.
     pub fn is_large(&self) -> bool {
         matches!(self, Self::Large(_))
     }
@@ -120,7 +120,7 @@ impl Default for GzipMessage {
 }
 
 impl GzipMessage {
-    /// Adds a piece of the message.
+    /// Appends the next part of the uncompressed message.
     pub fn push(mut self, piece: &[u8]) -> Result<Self, Status> {
         std::io::Write::write_all(&mut self.0, piece).map_err(compression_error)?;
         Ok(self)
@@ -201,8 +201,9 @@ impl MessageReader {
         self.next_with_capacity(|_, _| Poll::Ready(Ok(()))).await
     }
 
-    /// Like [`Self::next`], but reads only while the callback reports capacity. Otherwise flow control holds the client
-    /// back. The JSON gateway reserves capacity for its messages itself.
+    /// Like [`Self::next`], but reads only while the callback reports capacity. While there is no capacity, flow
+    /// control blocks the client. The callback is not used for the JSON gateway, which reserves memory for its messages
+    /// itself.
     pub fn next_with_capacity(
         &mut self,
         mut poll_capacity: impl FnMut(&mut Context<'_>, ReceiveProgress) -> Poll<Result<(), Status>>,
@@ -217,7 +218,7 @@ impl MessageReader {
         self.body.pause();
     }
 
-    /// Whether the client ended its side in the middle of a message.
+    /// Whether the client ended the request stream in the middle of a message.
     pub fn is_truncated(&self) -> bool {
         self.ended && self.buffer.len() >= PREFIX_LEN
     }

@@ -22,7 +22,7 @@ pub struct GrpcHeaders<'a> {
     /// The value of the `token` header or one of its aliases.
     token: Option<&'a HeaderValue>,
     authorization: Option<&'a HeaderValue>,
-    /// Whether the request names a host.
+    /// Whether the request has an authority or a `host` header.
     has_host: bool,
     /// Whether the request comes from the JSON gateway.
     pub through_gateway: bool,
@@ -89,7 +89,7 @@ impl<'a> GrpcHeaders<'a> {
     }
 
     /// Returns the error response for a request that is rejected before routing. If `needs_host` is set, the request
-    /// must name a host. etcd's gRPC library requires this on connections that it does not share with HTTP.
+    /// must specify a host. etcd's gRPC library requires a host on connections that serve only gRPC.
     pub fn rejection(&self, needs_host: bool) -> Option<Response<Body>> {
         let (code, status) = self.check(needs_host).err()?;
         let mut response = error(&status);

@@ -33,12 +33,12 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Header for health checks. If it is set, a member that cannot serve for any reason responds with "no leader". etcd
-/// ignores this header.
+/// A request header for health checks. If it is set, a member that cannot serve requests, for whatever reason, responds
+/// with "no leader". etcd ignores this header.
 pub const FITNESS_PROBE: &str = "etched-fitness-probe";
-/// The gRPC proxy sets this header on a watch request. A member echoes it to promise that no progress response
-/// overtakes an event. The proxy also sends progress requests for itself, so its requests do not open a progress
-/// window.
+/// A header that the gRPC proxy sets on a watch request. A member echoes the header to guarantee that no progress
+/// response overtakes an event. The header also disables the extra notifications that normally follow a progress
+/// request (the progress window), because the proxy sends progress requests for its own purposes too.
 pub const ORDERED_PROGRESS: &str = "etched-ordered-progress";
 
 /// Builds a trailers-only response, which carries a status and no message.

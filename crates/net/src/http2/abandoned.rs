@@ -1,13 +1,15 @@
 //! Tracks the streams of a connection that the server no longer reads.
 //!
-//! h2 ignores their DATA frames, but charges each small frame to the connection's budget and never refunds it. The
-//! filter therefore discards these frames, and returns their flow-control credit to the client in a WINDOW_UPDATE.
+//! h2 ignores the DATA frames of these streams, but charges each small frame to the connection's budget for small
+//! frames, and never refunds the charge. The filter therefore discards these frames, and returns their flow-control
+//! credit to the client in a WINDOW_UPDATE.
 
 use std::collections::BTreeSet;
 
 /// Minimum number of recent streams that are remembered. Frames of older streams are passed to h2.
 const STREAMS_MAX: usize = 4096;
-/// h2 charges only for payloads below 256 bytes. Padding can add another 256.
+/// Frames below this size are discarded. h2 charges its budget only for payloads below 256 bytes, and padding can add
+/// another 256 bytes.
 const SMALL_FRAME_MAX: usize = 512;
 /// Number of discarded bytes that triggers a WINDOW_UPDATE. The connection window is hundreds of times larger.
 const REFUND_MIN: u32 = 16 << 10;

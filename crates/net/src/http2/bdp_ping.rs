@@ -11,8 +11,8 @@
 /// The complete frame of grpc-go's BDP ping.
 pub(super) const FRAME: &[u8] = &[0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
 
-/// A ping is acknowledged once the server has written this many bytes since the last acknowledgement. This is a quarter
-/// of the client's initial window, so a client that needs a larger window is not delayed.
+/// A deferred ping is acknowledged once the server has written this many bytes since the last acknowledgement. The
+/// value is a quarter of the client's initial window, so a client that needs a larger window is not delayed.
 pub(super) const WRITTEN_BYTES_MIN: usize = 16 << 10;
 
 /// The state of one connection.

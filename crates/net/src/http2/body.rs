@@ -10,7 +10,8 @@
 //! therefore drains each frame immediately, and buffers the bytes contiguously until the service reads them. Flow
 //! control still bounds the buffer, because capacity is released only when the service reads.
 //!
-//! h2 wakes the service if it is waiting for data, and otherwise wakes the exchange's task.
+//! When data arrives, h2 wakes the service if the service is waiting for data. Otherwise h2 wakes the task that runs
+//! the exchange (the request and its response).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ pub enum RequestBody {
     Streaming(BodyReader),
 }
 
-/// The reader of a body. Dropping it releases the stream. The lock exists only because response sources, which may own
-/// a reader, must be `Send`.
+/// The reading end of a request body. Dropping it releases the stream. The mutex exists only because the source of a
+/// response may own a reader, and must be `Send`.
 #[derive(Debug)]
 pub struct BodyReader(Arc<Mutex<RecvBuffer>>);
 
@@ -103,7 +104,8 @@ impl RequestBody {
         (Self::Streaming(BodyReader(Arc::clone(&recv_buf))), Some(BodyReceiver(recv_buf)))
     }
 
-    /// Must be called when a waiting reader turns to other work. Incoming bytes are then buffered here.
+    /// Must be called when the reader stops waiting for data in order to do other work. Incoming bytes are then moved
+    /// from h2 into this body's buffer.
     pub fn pause(&self) {
         if let Self::Streaming(reader) = self {
             reader.0.lock().pause();

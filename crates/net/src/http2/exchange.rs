@@ -76,7 +76,8 @@ fn send_headers(
     Ok((!end_of_stream).then_some(sending))
 }
 
-/// Whether the response never has a body, like a gRPC response that is only a status. Then it needs no length either.
+/// Whether this kind of response never has a body, such as a trailers-only gRPC response. Such a response needs no
+/// `Content-Length` header.
 fn is_headers_only(body: &Body) -> bool {
     matches!(body, Body::Empty)
 }

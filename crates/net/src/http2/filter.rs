@@ -11,9 +11,9 @@
 //! ```
 //!
 //! h2 rejects requests whose `:authority` is not a valid host, and closes a connection at the hundredth empty frame.
-//! Neither is configurable. The filter re-encodes the headers of such a request in a form that h2 accepts, with the
-//! authority as the `host` header. From then on it re-encodes all headers on that connection, because h2's HPACK table
-//! no longer matches the client's.
+//! Neither behaviour is configurable. If a request has an invalid authority, the filter re-encodes its headers in a
+//! form that h2 accepts, with the authority as the `host` header. From then on the filter re-encodes all headers on
+//! that connection, because h2's HPACK table no longer matches the client's.
 //!
 //! Invariants: unchanged bytes are not copied, unless they follow changed bytes. Headers are buffered only while
 //! incomplete, and for at most [`CONTINUATIONS_MAX`] frames. Malformed frames and everything after them pass through
@@ -52,7 +52,8 @@ const PRIORITY: u8 = 0x20;
 /// Length of the priority fields that precede a header block.
 const PRIORITY_BYTES: usize = 5;
 
-/// A header block that h2 rejects with a stream error rather than a connection error: a regular field before `:method`.
+/// A header block that h2 rejects with a stream error rather than a connection error, because it has a regular field
+/// before `:method`.
 const STREAM_ERROR_BLOCK: &[u8] = &[0x90, 0x82];
 /// A malformed header block, which makes h2 close the connection.
 const MALFORMED_BLOCK: &[u8] = &[0x80];
@@ -94,7 +95,7 @@ impl Default for Filter {
 enum FrameAction {
     /// Pass this many bytes through. Some of them may not have arrived yet.
     Pass(usize),
-    /// Drop this many bytes. Their replacement, if any, has been written.
+    /// Drop this many bytes. Any replacement has already been written to the output.
     Skip(usize),
     /// Wait until this many bytes have arrived.
     Wait(usize),
@@ -105,8 +106,8 @@ impl Filter {
         Self { opener, ..Self::default() }
     }
 
-    /// Removes and returns the buffered partial frame, if it is short. The caller feeds it back together with the next
-    /// bytes, which then need not be copied.
+    /// Removes and returns the buffered partial frame, if it is short. The caller places it in front of the next bytes
+    /// that it reads and feeds both to the filter, which avoids copying the new bytes.
     pub(super) fn take_partial_frame(&mut self, capacity: usize) -> Option<Vec<u8>> {
         let is_short = (1..=REREAD_BYTES_MAX.min(capacity / 2)).contains(&self.held.len());
         is_short.then(|| std::mem::take(&mut self.held))
@@ -118,7 +119,7 @@ impl Filter {
     }
 
     /// Filters received bytes. Returns the length of the prefix that passes unchanged, and appends to `out` the bytes
-    /// that the library must read after that prefix.
+    /// that h2 must read after that prefix.
     pub(super) fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> usize {
         if self.held.is_empty() {
             return self.filter_frames(bytes, false, out);
@@ -211,8 +212,8 @@ impl Filter {
         FrameAction::Skip(length)
     }
 
-    /// Like [`Self::bypass`], for the invalid frame that starts at `at`. h2 would keep reading until that frame is
-    /// complete.
+    /// Like [`Self::bypass`], for an invalid frame that starts at offset `at`. If headers are being rewritten, this
+    /// first waits until the frame is complete, as h2 would.
     fn bypass_after(
         &mut self,
         head: FrameHeader,
@@ -324,7 +325,7 @@ fn rewrite(table: &mut DynamicTable, block: &[u8]) -> Vec<u8> {
     let mut host = None;
     let mut has_host = false;
     if has_misplaced_pseudo_header(table, block) {
-        // Moving the authority to the `host` header could hide the invalid order.
+        // Reject the request here, because moving the authority to the `host` header could hide the invalid order.
         return STREAM_ERROR_BLOCK.to_vec();
     }
     table.replay_block(block, |name, value, validity| match (name, validity) {

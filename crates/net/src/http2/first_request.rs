@@ -1,7 +1,7 @@
 //! Waits for the first request of a connection without completing the HTTP/2 handshake.
 //!
-//! A load-balancing gRPC client uses a connection only after the server's SETTINGS frame, so it sends no request here.
-//! Other clients, such as curl and Prometheus, send their request immediately.
+//! A load-balancing gRPC client uses a connection only after it has received the server's SETTINGS frame, so it sends
+//! no request before the handshake. Other clients, such as curl and Prometheus, send their request immediately.
 
 use std::io;
 

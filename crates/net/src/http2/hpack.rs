@@ -3,8 +3,8 @@
 //! The decoder tracks the client's dynamic table, so that it can decode any block. It reports the blocks that etcd's
 //! library accepts but h2 would reject. h2 also rejects every block that this decoder cannot read.
 //!
-//! A block is decoded a second time if its fields are needed. Its changes to the table can therefore be undone, and the
-//! entries that it evicts stay in memory until the block is finished.
+//! A block is decoded a second time if its fields are needed for rewriting. To allow this, the block's changes to the
+//! table can be undone, and the entries that it evicts stay in memory until the block has been fully processed.
 
 use http::uri::{Authority, PathAndQuery, Scheme};
 
@@ -92,7 +92,7 @@ const STATIC_TABLE: [(&str, &str); 61] = [
 /// How h2 treats a header field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FieldValidity {
-    /// h2 accepts the field, or rejects the request as etcd's library does.
+    /// h2 and etcd's library agree: both accept the field, or both reject the request.
     Accepted,
     /// h2 rejects the request, but etcd's library accepts it.
     NeedsRewrite,
@@ -116,7 +116,7 @@ pub(super) struct DynamicTable {
     before: State,
 }
 
-/// The part of the table that a block changes, apart from new entries at the end.
+/// The table's counters and offsets. Apart from appending entries, a block changes only these values.
 #[derive(Debug, Clone, Copy)]
 struct State {
     /// Lengths of `bytes` and `entries`.
@@ -238,7 +238,7 @@ impl DynamicTable {
     fn get(&self, index: usize) -> Result<(&[u8], &[u8], FieldValidity), Malformed> {
         let index = index.checked_sub(1).ok_or(Malformed)?;
         if let Some((name, value)) = STATIC_TABLE.get(index) {
-            // The first field is an empty authority.
+            // The first static entry is `:authority` with an empty value, which h2 rejects.
             let validity =
                 if index == 0 { FieldValidity::NeedsRewrite } else { FieldValidity::Accepted };
             return Ok((name.as_bytes(), value.as_bytes(), validity));

@@ -1,7 +1,7 @@
 //! HPACK's Huffman code (RFC 7541, appendix B).
 //!
-//! The code is canonical: the codes of one length count upwards in the order of their bytes, and begin after the
-//! shorter codes. So the lengths define the whole code.
+//! The code is canonical: codes of the same length are consecutive numbers, assigned in the order of their symbols, and
+//! they follow all shorter codes. The code lengths are therefore enough to define the whole code.
 
 /// The symbols, grouped by the length of their code in bits.
 const LENGTHS: [(u32, &[u8]); 21] = [
@@ -43,7 +43,7 @@ const LENGTHS: [(u32, &[u8]); 21] = [
 /// Length of the longest code, in bits.
 const CODE_BITS_MAX: u32 = 30;
 
-/// For each length, the first code after the codes of that length, left-aligned in a word.
+/// For each code length, the exclusive upper bound of the codes of that length, left-aligned in a 32-bit word.
 const ENDS: [u32; LENGTHS.len()] = ends();
 
 const fn ends() -> [u32; LENGTHS.len()] {

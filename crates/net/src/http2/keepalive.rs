@@ -35,8 +35,8 @@ impl KeepAlive {
         Self { interval, timeout, pings, last_received, timer, ping_sent_at: None }
     }
 
-    /// Ready when the client has timed out. Any bytes from the client count as a sign of life, because the
-    /// acknowledgement may be queued behind them.
+    /// Returns `Ready` when the client has timed out. Any received bytes show that the client is alive, because the
+    /// ping acknowledgement may be queued behind them.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             if self.ping_sent_at.is_some() && self.pings.poll_pong(cx).is_ready() {

@@ -1,16 +1,17 @@
 //! Serves HTTP/2 clients with the `h2` library: connections, requests and responses.
 //!
 //! ```text
-//! socket ──> filter ──> h2 ──accept──> exchange, a task for each request ──> response
-//!                        └──────────── what comes of its body ─────┘
+//! socket ──> filter ──> h2 ──accept──> exchange (one task per request) ──> response
+//!                        └──────────── request body data ─────────┘
 //! ```
 //!
-//! hyper cannot be configured for two things that etcd's clients need (`docs/decisions/0060-http2-without-hyper.md`).
-//! [`filter`] handles requests whose authority is not a valid host. [`body`] handles busy streams with tens of
-//! thousands of small queued messages.
+//! hyper is not used, because it cannot be configured for two cases that etcd's clients cause
+//! (`docs/decisions/0060-http2-without-hyper.md`). [`filter`] handles the first case, requests whose authority is not a
+//! valid host. [`body`] handles the second, busy streams with tens of thousands of small queued messages.
 //!
-//! Invariants: a client is never dropped for being busy. The client's window limits the data that waits for a service,
-//! and the server's window limits the data that waits for the client.
+//! Invariants: a client is never disconnected for sending too quickly. The flow-control window that the server grants
+//! limits the request data that is buffered for a service. The window that the client grants limits the response data
+//! that is buffered for the client.
 
 mod abandoned;
 #[cfg(test)]

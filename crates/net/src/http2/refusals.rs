@@ -1,7 +1,7 @@
 //! Logs requests that h2 rejects before a service sees them.
 //!
-//! h2 resets streams and closes connections without reporting it, so this module inspects the frames that h2 sends to
-//! the client.
+//! h2 resets streams and closes connections without notifying the application, so this module inspects the frames that
+//! h2 sends to the client.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +25,8 @@ static SUPPRESSED_LINES: AtomicU64 = AtomicU64::new(0);
 /// Finds the RST_STREAM and GOAWAY frames among the bytes that are written to one connection.
 #[derive(Debug, Default)]
 pub(super) struct ErrorFrameScanner {
-    /// The bytes seen so far of a split frame header, or of an error frame's header and payload.
+    /// The bytes collected so far: either a frame header that is split across writes, or the header and payload of an
+    /// error frame.
     buf: Vec<u8>,
     /// Remaining bytes of the current payload.
     remaining: usize,

@@ -10,14 +10,14 @@ pub(super) const ESCAPE: u8 = b'%';
 /// Only escaped paths begin with this.
 const PATH_ESCAPE: char = '?';
 
-/// Encodes a method for the library.
+/// Escapes a method so that h2 accepts it.
 pub(super) fn escape_method(method: &[u8]) -> String {
     let mut out = String::from(char::from(ESCAPE));
     escape(method, &mut out);
     out
 }
 
-/// Encodes a path for the library.
+/// Escapes a path so that h2 accepts it.
 pub(super) fn escape_path(path: &[u8]) -> String {
     let mut out = String::from(PATH_ESCAPE);
     escape(path, &mut out);

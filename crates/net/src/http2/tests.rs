@@ -1,4 +1,4 @@
-//! Tests of the filter together with the library: the library must treat filtered requests as etcd's library would.
+//! Tests of the filter together with h2, which must treat filtered requests as etcd's HTTP/2 library would.
 
 use std::cell::Cell;
 use std::io;
@@ -67,7 +67,7 @@ impl AsyncRead for Sent<'_> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.bytes.is_empty() {
-            // At the end of a connection, the library drops requests that were not accepted yet.
+            // Never report EOF, because h2 would then drop the requests that it has not accepted yet.
             return Poll::Pending;
         }
         let count = self.bytes.len().min(buffer.remaining()).min(self.size);
@@ -220,7 +220,8 @@ fn headers_that_no_client_may_send_are_not_held_back() {
     assert!(pass(&bytes, 1000).len() > bytes.len() - 20_000);
 }
 
-/// Whether both requests are the same, except for parts that the library cannot store.
+/// Whether the request as received without the filter (`alone`) equals the request as received through the filter
+/// (`behind`), apart from a path that had to be escaped for h2.
 fn is_same(alone: &Request<()>, behind: &Request<()>) -> bool {
     let spelled = behind.uri().path_and_query().map_or("", |path| path.as_str());
     (spelling::unescape_path(spelled) != spelled || alone.uri() == behind.uri())
@@ -228,8 +229,9 @@ fn is_same(alone: &Request<()>, behind: &Request<()>) -> bool {
         && alone.headers() == behind.headers()
 }
 
-/// Whether a request that is not in `alone` receives more headers, or data after its end. h2 ignores these frames if it
-/// has rejected the request. If the filter has repaired the request, h2 closes the connection.
+/// Whether the client sends more headers, or data after END_STREAM, on a stream that h2 rejects without the filter.
+/// `alone` lists the requests that h2 accepts without the filter. h2 ignores such frames if it has rejected the
+/// request, but closes the connection if the filter has repaired the request.
 fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
     let mut refused = Vec::new();
     let mut ended = Vec::new();

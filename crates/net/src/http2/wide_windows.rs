@@ -1,21 +1,25 @@
-//! Lets a high-latency client send a large request without waiting for a window update, as long as the server keeps up.
+//! Enlarges the stream windows of a high-latency client, so that it can send a large request without waiting for a
+//! window update, as long as the server keeps up. The enlarged windows are called wide, and the normal windows narrow.
 //!
 //! ```text
-//! narrow ──a large request was read, the client is distant, a permit is free──> wide
-//!    ^──────── half of the credit is unread, or no large request for a while ─────┘
+//! narrow ──a large request was read, the round trip is slow, and a permit is free──> wide
+//!    ^──────── half of the credit is unread, or no large request for a while ─────────┘
 //! ```
 //!
-//! The credit is the maximum number of bytes that the connection window lets a client have in flight. While stream
-//! windows are wide, unread bytes count against the credit. While they are narrow, unread bytes do not count, so that
-//! waiting requests block no other stream.
+//! The credit is the maximum number of bytes that the connection window lets a client have in flight. While the stream
+//! windows are wide, bytes that the server has received but not yet read count against the credit. While the stream
+//! windows are narrow, these unread bytes do not count, so that waiting requests block no other stream.
 //!
-//! The credit would throttle a client that sends many concurrent requests, so such a connection gets the whole window.
-//! That cannot be revoked, and its stream windows stay narrow from then on.
+//! The credit would throttle a client that sends many concurrent requests, so such a connection is granted the maximum
+//! connection window instead. A granted window cannot be revoked, so that connection's stream windows stay narrow from
+//! then on.
 //!
-//! Each change is a SETTINGS frame that h2 does not know about, so h2 must not see the acknowledgement either.
+//! Each switch between narrow and wide is announced in a SETTINGS frame that is sent without h2's knowledge, so the
+//! client's acknowledgement must be hidden from h2.
 //!
-//! Invariant: a client is told of narrow windows before it receives credit for unread bytes. Wide windows therefore add
-//! at most one credit to a connection's memory, however many bytes its link can hold.
+//! Invariant: the SETTINGS frame that narrows the windows is sent before the client is granted credit for unread bytes.
+//! Wide windows therefore increase a connection's memory use by at most the size of the credit, regardless of the
+//! link's bandwidth-delay product.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -32,10 +36,10 @@ const CREDIT_MAX: usize = 16 << 20;
 /// The connection window tracks the unread bytes in steps of this size, because each change wakes the connection's
 /// task.
 const UNREAD_STEP: usize = 256 << 10;
-/// Number of long-lived streams to allow for. A client usually has one watch stream and one keep-alive stream, both of
-/// which send little.
+/// Number of long-lived streams that are not counted as concurrent requests. A client usually has one watch stream and
+/// one keep-alive stream, both of which send little data.
 const LONG_STREAMS: usize = 2;
-/// Connections with a shorter round-trip time do not get a permit.
+/// Connections with a shorter round-trip time than this never use wide windows.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 /// A connection releases its permit this long after its last large request.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -71,15 +75,16 @@ pub(super) struct WideWindows {
     /// When h2's initial SETTINGS frame was sent. None once the client has acknowledged it.
     settings_sent_at: Option<Instant>,
     is_distant: bool,
-    /// Received bytes that no reader has taken.
+    /// Number of bytes that have been received but not yet read by a service.
     unread: usize,
     /// Number of requests that arrived in several parts and still have a reader.
     open_requests: usize,
     /// Whether enough requests have ever been open at once to exhaust the credit.
     is_concurrent: bool,
-    /// Set while the windows should be wide.
+    /// The time at which the windows become narrow again, or `None` if they should be narrow now.
     wide_until: Option<Instant>,
-    /// Created only by the connection's task, because a reader may be dropped after its runtime.
+    /// The timer for `wide_until`. Only the connection's task creates it, because a body reader may be dropped after
+    /// the runtime has shut down.
     idle_timer: Option<Pin<Box<Sleep>>>,
     permit: Option<Permit>,
     /// Whether the client was last told to use wide windows.
@@ -112,7 +117,8 @@ impl WideWindows {
         self.settings_sent_at = Some(Instant::now());
     }
 
-    /// Called for each SETTINGS acknowledgement. Returns false if it belongs to h2's SETTINGS frame.
+    /// Records a SETTINGS acknowledgement. Returns true if it acknowledges a frame from this module, and false if it
+    /// acknowledges h2's own SETTINGS frame.
     pub(super) fn take_acknowledgement(&mut self) -> bool {
         if let Some(sent_at) = self.settings_sent_at.take() {
             self.is_distant = sent_at.elapsed() >= ROUND_TRIP_MIN;

@@ -1,9 +1,10 @@
 //! Gives each stream a small initial window, and the full window once the server continues reading.
 //!
-//! A request that waits for memory must stay with its client. A request that is being read must not need a round trip
-//! for each small window. h2 supports only one window size for all streams. It is configured with [`LIBRARY_WINDOW`],
-//! and this module changes what the client is told. It lowers the size in the first SETTINGS frame, and later raises it
-//! to [`FULL_WINDOW`] with a WINDOW_UPDATE. [`WideWindows`] can enlarge the windows of all streams of a connection.
+//! The body of a request that is waiting for memory must remain at the client, which calls for a small window. A
+//! request that is being read must not need a round trip for each small window. h2 supports only one window size for
+//! all streams, so h2 is configured with [`LIBRARY_WINDOW`], and this module changes the size that is announced to the
+//! client. The module lowers the size in the first SETTINGS frame, and later raises a stream's window to
+//! [`FULL_WINDOW`] with a WINDOW_UPDATE. [`WideWindows`] can enlarge the windows of all streams of a connection.
 //!
 //! Invariant: the client's window is never larger than h2 believes it to be.
 
@@ -28,8 +29,8 @@ const _: () = assert!(
     LIBRARY_WINDOW / 3 < FULL_WINDOW,
     "the library enlarges a window only when a third of it has been read"
 );
-/// Maximum number of requests that can wait with their initial window used up. The connection window has room for all
-/// of them, so they do not block other streams.
+/// Maximum number of requests that can wait for memory after filling their initial window. The connection window has
+/// room for all these requests, so they do not block other streams.
 pub const WAITING_REQUESTS_MAX: usize = 4096;
 const INITIAL_WINDOW_MIN: usize = 16 << 10;
 const INITIAL_WINDOW_MAX: usize = 320 << 10;

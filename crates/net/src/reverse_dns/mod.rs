@@ -5,9 +5,10 @@
 //!                                                        └─> reverse lookup of the address ───┘
 //! ```
 //!
-//! A confirmation stays valid while a connection with the same names and address is open. That caller already has
-//! access, so another lookup would protect nothing. Peers with open raft streams therefore need no name server. The
-//! certificate's chain, validity period and revocation are still checked at each handshake.
+//! A confirmation is a cached successful lookup. It stays valid while a connection with the same certificate names and
+//! address is open. Such a caller already has access, so repeating the lookup would add no security. Peers with open
+//! raft streams can therefore reconnect without a name server. The certificate's chain, validity period and revocation
+//! status are still checked at each handshake.
 
 mod system;
 mod threads;
@@ -24,8 +25,8 @@ use parking_lot::Mutex;
 use system::{Source, SystemResolver};
 use threads::LookupPool;
 
-/// How long a confirmation stays valid without a connection. The caller may give up during a slow lookup, and then
-/// retry.
+/// How long a confirmation stays valid while no connection uses it. This helps a caller that gives up during a slow
+/// lookup and then retries.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(15);
 /// Maximum number of cached confirmations. Once the cache is full, other callers need a DNS lookup for each connection.
 const CONFIRMED_MAX: usize = 256;

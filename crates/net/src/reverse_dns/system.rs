@@ -79,11 +79,12 @@ fn names_in_dns(address: IpAddr) -> io::Result<Vec<String>> {
     });
     let context = Arc::new(PoolContext::new(options, TlsConfig::new().map_err(io::Error::other)?));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // The library's `Resolver` does not query for loopback addresses, which sidecar proxies connect from.
+    // Query the servers directly. hickory's `Resolver` sends no query for loopback addresses, but sidecar proxies
+    // connect from such addresses.
     let response = runtime.block_on(async {
         let mut response = Err(NetError::NoConnections);
-        // Use one pool per server. A pool with several servers shares one timeout among them, and gives up when one
-        // refuses the query.
+        // Use one pool per server. A pool with several servers shares one timeout among them, and gives up as soon as
+        // any server refuses the query.
         for server in config.name_servers() {
             let provider = TokioRuntimeProvider::default();
             let pool =

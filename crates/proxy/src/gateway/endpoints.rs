@@ -1,4 +1,4 @@
-//! The endpoints of a gateway: which of them are active, and which one gets the next connection.
+//! Tracks which endpoints of a gateway are active, and selects the endpoint for each new connection.
 
 use std::cell::Cell;
 use std::rc::Rc;

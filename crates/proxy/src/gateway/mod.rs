@@ -1,4 +1,4 @@
-//! The TCP gateway: passes each connection on to one of the endpoints, and does not look at its bytes.
+//! The TCP gateway, which forwards each connection to one of the endpoints without inspecting its data.
 //!
 //! ```text
 //! client ──> accept ──> Endpoints::pick ──> connect ──> copy both ways
@@ -150,7 +150,8 @@ fn leads_to(address: IpAddr, own: IpAddr) -> bool {
 
 /// Whether `address` belongs to this machine.
 fn is_local_address(address: IpAddr) -> bool {
-    // Connecting a UDP socket selects a source address and sends nothing. For a local address, both are equal.
+    // Connecting a UDP socket selects a source address without sending anything. If the destination is local, the
+    // source address equals the destination address.
     let source_address = |address: IpAddr| {
         let any: IpAddr = if address.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()

@@ -131,7 +131,7 @@ fn http2_settings(settings: &Settings) -> http2::Settings {
     }
 }
 
-/// Serves a client that has no address and uses no TLS.
+/// Serves an in-memory connection, which has no client address and uses no TLS.
 pub(super) fn spawn_in_memory<S>(proxy: &Rc<Proxy>, stream: S)
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,

@@ -74,7 +74,7 @@ async fn registered(
 ) -> Result<Vec<Member>, Status> {
     let request = RangeRequest {
         key: format!("{}/", resolver.prefix).into(),
-        // `0` is the byte after `/`.
+        // `0` is the byte after `/`, so this range covers all keys that start with the prefix and a slash.
         range_end: format!("{}0", resolver.prefix).into(),
         ..Default::default()
     };

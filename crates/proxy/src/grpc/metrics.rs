@@ -7,7 +7,7 @@ use etched_net::grpc::MethodCounters;
 
 #[derive(Debug, Default)]
 pub(super) struct Metrics {
-    /// Number of responses that the servers did not have to send because watches were shared.
+    /// Number of responses that the servers did not have to send, because the proxy shared watches among clients.
     coalesced_events: AtomicU64,
 }
 

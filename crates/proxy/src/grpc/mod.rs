@@ -1,15 +1,15 @@
 //! The gRPC proxy: one endpoint for many clients of a cluster.
 //!
 //! ```text
-//! client ──> listen ──> service ──> passed on as bytes ────────────────> upstream ──> server
-//!                │         ├──> watch: watches of one range share one ──────^
-//!                │         ├──> renewals: one stream for all leases ────────^
-//!                │         └──> members: the proxies themselves
+//! client ──> listen ──> service ──> most calls: forwarded as bytes ─────> upstream ──> server
+//!                │         ├──> watch: one upstream watch per range ────────^
+//!                │         ├──> renewals: shared keep-alive streams ────────^
+//!                │         └──> members: lists the proxies as members
 //!                └──> plain_http: health and metrics
 //! ```
 //!
-//! One thread serves all clients. It does little work per request, and decodes a message only to change it, for example
-//! to add a namespace. There is no cache, so every response is as fresh as the server's.
+//! One thread serves all clients. It does little work per request, and decodes a message only when it has to, for
+//! example to add a namespace. There is no cache, so every response is as fresh as the server's.
 
 mod forward;
 mod listen;

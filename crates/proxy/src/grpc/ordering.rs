@@ -1,8 +1,9 @@
 //! Keeps serializable reads from going back in time when they reach a lagging member.
 //!
-//! The proxy tracks a high-water mark of revisions. A linearizable read below the mark shows that the cluster was
-//! restored, and resets the mark. That read's revision cannot serve as the new mark, because concurrent calls may have
-//! returned later revisions. Reads are therefore made linearizable until one that began after the reset has completed.
+//! The proxy tracks the highest revision that it has returned, called the mark. If a linearizable read returns a
+//! revision below the mark, the cluster was restored from a backup, and the mark is reset. That read's revision cannot
+//! serve as the new mark, because concurrent calls may have returned later revisions. All reads are therefore made
+//! linearizable until a read that began after the reset has completed.
 
 use std::cell::Cell;
 
@@ -101,7 +102,8 @@ impl RevisionOrdering {
     }
 }
 
-/// Makes a range request linearizable. The proxy's first read needs this, because clients may have read elsewhere.
+/// Makes a range request linearizable. This is needed for the proxy's first read, because clients may already have seen
+/// later revisions through another endpoint.
 ///
 /// # Errors
 /// The request cannot be decoded.

@@ -1,12 +1,13 @@
 //! An outlet is the ordered queue of framed messages for one client stream.
 //!
 //! ```text
-//! task of the stream ──push──> ResponseSender ──> ResponseReceiver ──> HTTP/2
-//!        ^─────────────── capacity ──────────────┘
+//! stream's task ──push──> ResponseSender ──> ResponseReceiver ──> HTTP/2
+//!        ^────────── capacity available ────────────┘
 //! ```
 //!
-//! An outlet accepts every message, but its producers wait or fall back once more than [`FULL_BYTES`] are queued. When
-//! many clients stop reading, the limit per outlet shrinks, so that all of them fit into memory.
+//! An outlet accepts every message, but once more than [`FULL_BYTES`] are queued, its producers wait for the client to
+//! read. A shared watch does not wait, and detaches a client that is too far behind. When many clients stop reading,
+//! the limit per outlet shrinks, so that all outlets together fit into memory.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -24,7 +25,8 @@ use super::forward::CallGuard;
 
 /// Limit on the bytes queued for a client. Above it, the proxy stops reading from the servers for that client.
 pub(super) const FULL_BYTES: usize = 1 << 20;
-/// The limit for events of shared watches. It is higher, so that a burst does not detach the client from its group.
+/// Limit on the queued bytes up to which events of shared watches are accepted. It is higher than the normal limit, so
+/// that a burst of events does not detach the client from the shared watch.
 const SHARED_BYTES_MAX: usize = 8 << 20;
 /// The limit for all clients together. Above it, each client is limited to [`CHUNK_BYTES`].
 const TOTAL_BYTES_MAX: usize = 1 << 30;

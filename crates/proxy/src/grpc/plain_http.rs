@@ -140,7 +140,7 @@ async fn fetch_server_metrics(proxy: &Proxy, headers: HeaderMap) -> Result<Bytes
         request.headers_mut().extend(headers);
         let response = requests.send_request(request).await.map_err(failed)?;
         if !response.status().is_success() {
-            return Err(format!("the server answers with {}", response.status()));
+            return Err(format!("the server responded with {}", response.status()));
         }
         let body = Limited::new(response.into_body(), METRICS_BYTES_MAX).collect().await;
         Ok(body.map_err(|error| error.to_string())?.to_bytes())

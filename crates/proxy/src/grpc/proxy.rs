@@ -1,4 +1,4 @@
-//! The state of the proxy, and its own requests to the servers.
+//! The state of the proxy, and the unary calls that it makes to the servers.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -140,8 +140,8 @@ fn dial_options(settings: &Settings, dialer: Option<Dialer>) -> Result<DialOptio
     Ok(DialOptions { tls, secure, keep_alive: settings.keep_alive, dialer })
 }
 
-/// Rejects a certificate with a common name. With `--client-cert-auth`, the servers would treat every client as that
-/// user.
+/// Rejects a proxy certificate that has a common name. With `--client-cert-auth`, the servers would treat every client
+/// of the proxy as the user with that name.
 fn check_common_name(info: &TlsInfo) -> Result<(), String> {
     let Some(path) = &info.cert_file else { return Ok(()) };
     let Ok(certificate) = CertificateDer::from_pem_file(path) else { return Ok(()) };

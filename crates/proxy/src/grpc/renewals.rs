@@ -1,16 +1,17 @@
 //! Renews leases. Clients with the same credentials share streams to the cluster.
 //!
 //! ```text
-//! client ──> serve ──renew──> RenewalStream ── one request for each lease ──> server
-//!               ^────────────── the response, for all who wait for it ─┘
+//! client ──> serve ──renew──> RenewalStream ── one request per lease ──> server
+//!               ^────────── response, sent to all waiting clients ─────────┘
 //! ```
 //!
 //! A server handles the renewals of one stream sequentially, so there are several streams, and each lease is assigned
 //! to one of them.
 //!
-//! A lease has at most one request in flight. Clients that ask after it was sent share the next request, so a TTL never
-//! starts before its client asked. A lease is renewed only when a client asks, so it expires once its clients are gone.
-//! etcd's proxy renews leases by itself, which makes them live longer.
+//! At most one upstream request per lease is in flight. Clients whose renewals arrive after that request was sent share
+//! the next request, so the TTL that a client is told never starts before the client sent its renewal. A lease is
+//! renewed only at a client's request, so it expires once its clients have disconnected. etcd's proxy renews leases on
+//! its own initiative, which makes them live longer.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -69,7 +70,8 @@ struct RenewalStream {
 struct Waiters {
     /// The waiting clients, in order of arrival.
     clients: Vec<oneshot::Sender<RenewalResult>>,
-    /// Number of clients that asked before the in-flight request was sent.
+    /// Number of clients, from the front of `clients`, whose renewals arrived before the in-flight request was sent.
+    /// The response to that request goes only to these clients.
     covered: usize,
 }
 
@@ -128,7 +130,7 @@ impl RenewalStream {
             let mut stream = upstream.open(PATH, &headers).await;
             self.send(&mut stream, first);
             let ended = self.serve(&upstream, &mut stream, &mut request_rx).await;
-            // Leases whose responses were lost with the connection are renewed again, which does no harm.
+            // Renewals whose responses were lost with the connection are sent again. Renewing twice is harmless.
             while request_rx.try_recv().is_ok() {}
             match ended {
                 StreamEnd::Status(status) => self.fail(&status),

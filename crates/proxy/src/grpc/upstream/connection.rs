@@ -156,7 +156,8 @@ async fn run_keepalive(mut pings: PingPong, keep_alive: KeepAlive, is_busy: impl
         }
         match timeout(keep_alive.timeout, pings.ping(Ping::opaque())).await {
             Ok(Ok(_)) => {}
-            // The connection has failed. The connection's future reports that, so this one stays pending.
+            // The connection has failed. The future that drives the connection reports the failure, so this future
+            // stays pending.
             Ok(Err(_)) => return pending().await,
             Err(_) => return,
         }

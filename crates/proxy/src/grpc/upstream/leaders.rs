@@ -1,7 +1,8 @@
-//! Detects endpoints without a leader, so that calls and streams go to the others.
+//! Detects endpoints whose member has no leader, so that calls and streams are routed to the other endpoints.
 //!
-//! A probe is a health check that requires a leader. It needs no authentication, and etcd rejects it in the same way as
-//! etched. An etched member also rejects it while it is partitioned or its disk hangs.
+//! A probe is a gRPC health check that requires a leader. It needs no authentication, and both etcd and etched reject
+//! it in the same way when there is no leader. An etched member also rejects a probe while the member is partitioned or
+//! its disk hangs.
 
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -23,8 +24,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many failed probes in a row, the streams fail over. A single probe may fail because of an election.
 const FAILOVER_THRESHOLD: u32 = 2;
-/// How often watch streams request progress. Requesting it only at failover would be too late, because a frozen member
-/// could not respond.
+/// How often watch streams request progress. Requesting progress only at failover would be too late, because a frozen
+/// member could not respond.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Probes the endpoints until the proxy exits. A single endpoint is not probed, because there is no alternative to it.

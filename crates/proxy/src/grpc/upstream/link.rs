@@ -1,7 +1,7 @@
 //! A cluster endpoint and its connection pool.
 //!
-//! The pool has one connection, and opens more only when the server's stream limit is reached. A connection that can no
-//! longer open calls is replaced immediately, and its open calls run to completion.
+//! The pool normally has one connection, and opens more only when the server's stream limit is reached. A connection on
+//! which no new calls can be started is replaced immediately, and its open calls run to completion.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! call ──> pick: the next connection with capacity, to a member with a leader ──> h2 ──> server
-//!            ^ waits for one
-//! EndpointPool, one for each endpoint: connects, and connects again when a connection opens no more calls
+//!            ^ waits until there is such a connection
+//! EndpointPool (one per endpoint): connects, and reconnects when a connection accepts no more calls
 //! ```
 //!
-//! As in etcd's proxy, a call waits until an endpoint is reachable, and the client decides for how long. A call is
-//! retried if the server has certainly not seen it, or if it is read-only.
+//! As in etcd's proxy, a call waits until an endpoint is reachable, limited only by the client's deadline. A failed
+//! call is retried if the server has certainly not processed it, or if it is read-only.
 
 mod connection;
 mod duplex;
@@ -54,7 +54,8 @@ pub type Dialer = Box<dyn Fn(&str) -> std::io::Result<DuplexStream>>;
 pub(super) struct Upstream {
     dial: Rc<DialOptions>,
     links: RefCell<Vec<Rc<EndpointPool>>>,
-    /// Removed endpoints. They get no new calls, but are probed while they have streams that can fail over.
+    /// Endpoints that were removed from the list. They receive no new calls, but are still probed while they have
+    /// streams that may need to fail over.
     draining: RefCell<Vec<Rc<EndpointPool>>>,
     round_robin: Cell<usize>,
     /// Notified when a connection may have capacity for a call.
@@ -74,7 +75,7 @@ enum CallError {
     NotProcessed,
     /// The connection was lost, and the server may have executed the call.
     MaybeProcessed(Status),
-    /// Only this call has failed, and would fail again.
+    /// The call has failed for a reason other than a lost connection, and a retry would fail too.
     Permanent(Status),
 }
 
@@ -156,8 +157,8 @@ impl Upstream {
                 .filter(|link| !needs_leader || link.failed_probes.get() == 0)
                 .find_map(CallSlot::try_acquire)
         };
-        // Insist on an endpoint with a leader even if it has no free stream, because its pool will soon open another
-        // connection.
+        // If a connected endpoint has a leader, use only such endpoints, even if none has a free stream now. The pool
+        // will soon open another connection.
         let is_usable =
             |link: &Rc<EndpointPool>| link.failed_probes.get() == 0 && link.is_connected();
         find(links.iter().any(is_usable))
@@ -224,7 +225,7 @@ impl Upstream {
         let (response, _) = sent.map_err(|_| "the connection was lost".to_owned())?;
         let response = response.await.map_err(failed)?;
         if !response.status().is_success() {
-            return Err(format!("the server answers with {}", response.status()));
+            return Err(format!("the server responded with {}", response.status()));
         }
         let mut body = response.into_body();
         let mut document = BytesMut::new();

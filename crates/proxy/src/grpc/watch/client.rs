@@ -208,8 +208,8 @@ impl Client {
         self.outlet.push(&[], &response.encode_to_vec().into());
     }
 
-    /// Creates a dedicated watch for a watcher. `is_awaited` means that the client is waiting for the create response.
-    /// Otherwise the watch resumes after the last event that was sent.
+    /// Creates a dedicated watch for a watcher. `is_awaited` is true if the client is waiting for the create response.
+    /// If it is false, the watch replaces an earlier watch, and resumes after the last event that was sent.
     async fn create(&mut self, id: i64, is_awaited: bool) -> Result<(), Status> {
         let Some(watcher) = self.watchers.get(&id).cloned() else { return Ok(()) };
         self.generation.set(self.generation.get() + 1);
@@ -244,7 +244,8 @@ impl Client {
         if let (EventSource::Own(watch_id @ 1..), Some(own_stream)) =
             (watcher.source.get(), &mut self.own_stream)
         {
-            // The server's response confirms the cancellation to the client, which may reuse the id immediately.
+            // The server's response is forwarded to confirm the cancellation. Remove the watcher now, because the
+            // client may reuse its id immediately.
             own_stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
         } else {
             self.confirm_cancel(id);
@@ -294,8 +295,8 @@ impl Client {
         let Some(&id) = own_stream.ids.get(&response.watch_id) else { return Ok(()) };
         if response.canceled {
             own_stream.ids.remove(&response.watch_id);
-            // A compacted watch blocks the stream's progress responses until it is cancelled. The server ignores the
-            // request if the watch no longer exists.
+            // A compacted watch blocks the stream's progress responses until it is cancelled, so cancel it. The server
+            // ignores the request if the watch no longer exists.
             let watch_id = response.watch_id;
             own_stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
             self.push(id, &response);
@@ -324,8 +325,8 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the watcher whose watch has the id `number` on the dedicated stream. Returns None if the client has
-    /// cancelled it, even if another watcher now has its `id`.
+    /// Returns the watcher that has the client-side id `id` and the id `number` on the dedicated stream. Returns `None`
+    /// if the client has cancelled that watcher, even if a new watcher now has the same `id`.
     fn watcher_at(&self, number: i64, id: i64) -> Option<Rc<Watcher>> {
         let watcher = self.watchers.get(&id)?;
         (watcher.source.get() == EventSource::Own(number)).then(|| Rc::clone(watcher))
@@ -442,8 +443,8 @@ impl Client {
         if is_refresh {
             for watcher in self.watchers.values() {
                 if matches!(watcher.source.get(), EventSource::Own(1..)) {
-                    // Resume at this revision rather than the next, which would block the server's progress responses
-                    // until the next write.
+                    // Resume at this revision rather than the next. A watch that starts at a future revision would
+                    // block the server's progress responses until the next write.
                     watcher.next_revision.set(watcher.next_revision.get().max(revision));
                 }
             }

@@ -42,7 +42,8 @@ pub(super) struct GroupKey {
 /// The stream from which a watcher gets its events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EventSource {
-    /// The client's dedicated stream, with the watch's id on that stream. 0 means that the watch has yet to be created.
+    /// The client's dedicated stream. The value is the watch's id on that stream, or 0 if the watch has not been
+    /// created yet.
     Own(i64),
     /// The shared stream of its group.
     Shared,
@@ -63,7 +64,7 @@ pub(super) struct Watcher {
     pub(super) group: Option<Rc<Group>>,
     /// Tells the client's task that this watcher needs a dedicated watch.
     pub(super) detached_tx: mpsc::UnboundedSender<i64>,
-    /// Counts how often any watcher of this client has changed its source.
+    /// A counter that is incremented whenever any watcher of this client changes its event source.
     pub(super) generation: Rc<Cell<u64>>,
 }
 
@@ -144,7 +145,7 @@ impl Group {
         is_empty
     }
 
-    /// Returns how many server-side watches this group saves.
+    /// Returns how many server-side watches are avoided by sharing this group's watch.
     pub(super) fn saved_watches(&self) -> usize {
         self.shared_count.get().saturating_sub(1)
     }
@@ -204,8 +205,8 @@ impl Group {
         }
     }
 
-    /// Records that the shared watch was created and starts after `revision`. Watchers join on their next attempt to
-    /// coalesce.
+    /// Records that the shared watch was created and starts after `revision`. Each watcher joins it the next time the
+    /// watcher tries to coalesce.
     pub(super) fn started(&self, revision: i64) {
         self.next_revision.set(revision + 1);
         self.reached.set(revision + 1);
@@ -266,7 +267,7 @@ impl Group {
             let is_asked =
                 member.request.progress_notify && member.source.get() == EventSource::Shared;
             // Skip a watcher that is ahead of this notification, which can happen if its previous server was further
-            // ahead. A client's revision must never go back.
+            // ahead. The revision that a client sees must never decrease.
             if is_asked && member.next_revision.get() <= response.revision() + 1 {
                 encode_watch_id(member.id, &mut field);
                 // If the client's queue is full, skip the notification. The queued events tell the client the revision.

@@ -14,8 +14,8 @@ use crate::grpc::namespace::Namespace;
 use crate::grpc::stream_key::StreamKey;
 use crate::grpc::upstream::Upstream;
 
-/// Maximum number of cached logins. At the limit the cache is cleared, and new streams with older tokens share fewer
-/// watches.
+/// Maximum number of cached token-to-user mappings. At the limit the cache is cleared. New streams that use a forgotten
+/// token then share watches only with streams that use the same token.
 const LOGINS_MAX: usize = 16_384;
 
 /// The registry of all watcher groups.
@@ -105,7 +105,7 @@ impl Hub {
     /// Returns the stream that carries the group's shared watch, if any.
     pub(super) fn shared_stream(&self, group: &Group) -> Option<Rc<SharedStream>> {
         let groups = self.groups.borrow();
-        // A cancelled watcher may still refer to an earlier group with the same scope.
+        // A cancelled watcher may still refer to an earlier group with the same group key.
         let entry = groups.get(&group.scope).filter(|entry| std::ptr::eq(&*entry.group, group))?;
         entry.stream.clone().filter(|_| group.has_shared_watch())
     }
@@ -121,7 +121,7 @@ impl Hub {
         }
     }
 
-    /// Returns how many server-side watches the groups save.
+    /// Returns how many server-side watches are avoided by sharing, over all groups.
     pub(in crate::grpc) fn coalesced_watchers(&self) -> usize {
         self.groups.borrow().values().map(|entry| entry.group.saved_watches()).sum()
     }

@@ -1,10 +1,10 @@
 //! Coalesces watches: watchers with the same user and range share one watch at the server.
 //!
 //! ```text
-//! client ──> Client ── a watch of its own ──────────────────────────> server
-//!               │          │ up to date, and others watch the same range
+//! client ──> Client ── dedicated watch ─────────────────────────────> server
+//!               │          │ caught up, and other watchers use the same range
 //!               │          v
-//!               └── Group, one for each range ──> SharedStream (one stream) ──> server
+//!               └── Group (one per range) ──> SharedStream (one stream) ──> server
 //! ```
 //!
 //! Each watcher starts with a dedicated watch. The server thus checks its permissions, confirms its creation, and sends
@@ -12,9 +12,10 @@
 //! dedicated watch is cancelled.
 //!
 //! Invariants: a watcher receives each event in its range from its start revision on, exactly once and in order,
-//! whichever stream serves it. It joins a group only if it has all events before the group's next one, and skips those
-//! that it has already received. A slow client falls back to a dedicated watch, where flow control makes the server
-//! wait. All watchers fall back in this way when the shared watch ends.
+//! regardless of which stream serves it. A watcher joins a group only if it has received all events before the group's
+//! next event, and the group skips any events that the watcher has already received. A slow client falls back to a
+//! dedicated watch, where flow control makes the server wait. All watchers of a group fall back to dedicated watches
+//! when the shared watch ends.
 
 mod client;
 mod group;

@@ -1,11 +1,13 @@
 //! Handles a client's progress requests.
 //!
-//! A client's watchers can be spread over several upstream streams. Progress is requested on each, and the lowest
-//! revision is reported. As in etcd, there is no response while a watcher is catching up, and the client asks again. A
-//! watcher that has already received later events is omitted, because its client would go back and receive them twice.
+//! A client's watchers can be spread over several upstream streams. Progress is requested on each stream, and the
+//! lowest revision is reported. As in etcd, there is no response while a watcher is catching up, and the client must
+//! repeat its request. A watcher that has already received events after the reported revision is not notified, because
+//! its client would resume from the older revision and receive those events twice.
 //!
-//! A watcher may be added, or move to another stream, while the request is pending. It may then lack events that the
-//! responses cover. In that case the responses are discarded, and the proxy requests progress again.
+//! A watcher may be added, or move to another stream, while the request is pending. That watcher may not yet have
+//! received all events up to the revisions in the responses. In that case the responses are discarded, and the proxy
+//! requests progress again.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -54,7 +56,7 @@ impl PendingProgress {
 
     /// Handles the response of one stream. After the last one, responds to the client.
     pub(super) fn on_response(&self, header: ResponseHeader) {
-        // A watcher is moving between streams. Progress is requested again when it arrives.
+        // Ignore the response if a watcher is moving between streams. Progress is requested again after the move.
         let is_between = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);
         if self.remaining.get() == 0 || self.is_stale() || self.watchers.iter().any(is_between) {
             return;
@@ -77,8 +79,9 @@ impl PendingProgress {
         let (ready, ahead): (Vec<&Rc<Watcher>>, Vec<_>) =
             watchers.partition(|watcher| watcher.next_revision.get() <= header.revision + 1);
         for watcher in &ready {
-            // Advance the resume revision, because a quiet watch's last event may be compacted. Do not advance it past
-            // this revision, which would block the server's progress responses until the next write.
+            // Advance the resume revision, because the last event of a quiet watch may be compacted. Do not advance it
+            // past this revision: a watch that starts at a future revision would block the server's progress responses
+            // until the next write.
             watcher.next_revision.set(watcher.next_revision.get().max(header.revision));
         }
         let ids = match ahead.is_empty() {

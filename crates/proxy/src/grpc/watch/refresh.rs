@@ -1,8 +1,9 @@
 //! Requests progress periodically and before a failover, so that quiet watches can resume at another endpoint.
 //!
-//! A watch resumes from the last revision that it is known to have reached. Without events, that revision may be
-//! compacted. The responses to these requests are not forwarded to clients. Only etched members are asked: older etcd
-//! versions send progress ahead of events, and a watch that resumed from such a response would lose them.
+//! A watch resumes from the last revision that it is known to have reached. If the watch receives no events, that
+//! revision may be compacted. The responses to these requests are not forwarded to clients. The requests are sent only
+//! to etched members: older etcd versions can send a progress response ahead of events, and a watch that resumed from
+//! such a response would lose those events.
 
 use etched_net::grpc::ORDERED_PROGRESS;
 use etched_proto::etcdserverpb::watch_request::RequestUnion;

@@ -55,7 +55,8 @@ impl Response {
         } else {
             message
         };
-        Self::split(&message).ok_or_else(|| Status::internal("the server sent a malformed answer"))
+        Self::split(&message)
+            .ok_or_else(|| Status::internal("the server sent a malformed response"))
     }
 
     fn split(message: &Bytes) -> Option<Self> {

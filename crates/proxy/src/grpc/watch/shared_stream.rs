@@ -80,8 +80,8 @@ impl SharedStream {
         shared_stream
     }
 
-    // In these methods, sending fails only if the stream's task has ended. A group that was starting must then
-    // dissolve, and the other requests no longer matter.
+    // In these methods, sending fails only if the stream's task has ended. In that case a group whose watch was being
+    // started must be dissolved, and stop and progress requests can be ignored.
 
     pub(super) fn start(&self, group: &Rc<Group>) {
         if self.pending.send(PendingRequest::Start(Rc::clone(group))).is_err() {
@@ -239,8 +239,8 @@ impl Watches {
     fn on_progress(&mut self, response: &Response) -> usize {
         let revision = response.revision();
         if self.refresh.takes_response() {
-            // Resume at this revision rather than the next, which would block the server's progress responses until the
-            // next write.
+            // Resume at this revision rather than the next. A watch that starts at a future revision would block the
+            // server's progress responses until the next write.
             self.groups.values().for_each(|group| group.advance_to(revision - 1));
             if !self.calls.is_empty() {
                 send_progress_request(&mut self.stream);
