@@ -17,7 +17,7 @@ use crate::types::{Applied, Counts, Table};
 
 /// Bytes of a revision key: main and sub, both big endian.
 pub(crate) const REVISION_BYTES: usize = 16;
-/// CRC before the value of a row.
+/// Size of the CRC that precedes the value of a row.
 const ROW_HEAD: usize = 4;
 const FLAG_TOMBSTONE: u8 = 1;
 const FLAG_COMPRESSED: u8 = 2;
@@ -26,7 +26,7 @@ const FLAG_SPLIT: u8 = 4;
 /// Size of a split record's header: checksum, flags and part count.
 pub(crate) const SPLIT_HEAD: usize = 7;
 
-/// The table of etched's own rows. The other tables have the names of etcd's buckets.
+/// The table for etched's internal rows. The other tables are named after etcd's buckets.
 pub(crate) const INTERNAL_TABLE: &str = "etched";
 /// Key of the format version in [`INTERNAL_TABLE`].
 pub(crate) const FORMAT_KEY: &[u8] = b"format";
@@ -74,7 +74,7 @@ impl Key for RevisionKey {
     }
 }
 
-/// The key of a record. In a bound of a range, a negative part counts as 0.
+/// Encodes a revision as the key of a record. A negative `main` or `sub`, as in a range bound, is encoded as 0.
 pub(crate) fn revision_bytes(revision: Revision) -> [u8; REVISION_BYTES] {
     let main = u128::from(revision.main.max(0).unsigned_abs());
     let sub = u128::from(revision.sub.max(0).unsigned_abs());
@@ -147,7 +147,7 @@ pub(crate) enum DecodeError {
 /// Reads a stored record. If the record was compressed, its bytes are in `buffer`.
 ///
 /// # Errors
-/// What is wrong with the record.
+/// Returns a description of the damage if the record is corrupt.
 pub(crate) fn decode_record<'a>(
     revision: Revision,
     stored: &'a [u8],
@@ -189,7 +189,7 @@ pub(crate) fn encode_row(table: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
 /// Reads the value of a stored row.
 ///
 /// # Errors
-/// What is wrong with the row.
+/// Returns a description of the damage if the row is corrupt.
 pub(crate) fn decode_row<'a>(
     table: &str,
     key: &[u8],
@@ -211,7 +211,7 @@ pub(crate) struct FileState {
     pub(crate) record_bytes: u64,
     /// Key and value bytes of the rows of all other tables.
     pub(crate) row_bytes: u64,
-    /// Stored in a separate row.
+    /// The state of the saved key index, which is stored in a separate row.
     pub(crate) index: IndexState,
     pub(crate) pages: crate::page_count::PageCount,
     /// See [`Sizes::received_bytes`](crate::Sizes::received_bytes). Not persisted.

@@ -16,7 +16,7 @@ pub enum Error {
         /// Path of the file.
         file: String,
     },
-    /// The file does not exist, and [`Options::create`](crate::Options::create) forbids to create it.
+    /// The file does not exist, and [`Options::create`](crate::Options::create) is false.
     #[error(
         "database file {file} is missing, and the WAL is incomplete without it: refusing to start empty"
     )]
@@ -34,7 +34,7 @@ pub enum Error {
         file: String,
         /// Version in the file.
         found: u32,
-        /// Newest version this build knows.
+        /// The newest format version that this build can read.
         known: u32,
     },
     /// The file was not written by etched.
@@ -42,7 +42,7 @@ pub enum Error {
     Foreign {
         /// Path of the file.
         file: String,
-        /// What it seems to be.
+        /// What kind of file it appears to be.
         what: String,
     },
     /// The file is corrupt: a checksum, a row count or the tree structure is wrong.
@@ -90,7 +90,7 @@ pub enum Error {
     OutOfOrder {
         /// Path of the file.
         file: String,
-        /// `record` or `applied index` (then main is the index and sub the term).
+        /// Either `record` or `applied index`. For the latter, `main` holds the index and `sub` holds the term.
         what: &'static str,
         /// The new value.
         next: Revision,

@@ -30,7 +30,7 @@ use crate::{
     types::{Durability, FORMAT_VERSION, Options, Table},
 };
 
-/// Records, under the name of etcd's bucket.
+/// The table of records, which is named after etcd's `key` bucket.
 pub(crate) const RECORDS: TableDefinition<'static, RevisionKey, &[u8]> =
     TableDefinition::new("key");
 const INTERNAL: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new(INTERNAL_TABLE);
@@ -42,11 +42,11 @@ pub(crate) const fn table_definition(
     TableDefinition::new(table.name())
 }
 
-/// redb's file starts with this.
+/// The magic number at the start of a redb file.
 const REDB_MAGIC: &[u8] = b"redb\x1A\x0A\xA9\x0D\x0A";
 /// A flag in the byte after the magic number, set until the writer closes the file.
 const NOT_CLOSED: u8 = 2;
-/// bbolt's meta page has this after its 16-byte page header.
+/// The magic number of a bbolt meta page, which follows the 16-byte page header.
 const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAEDu32.to_le_bytes();
 
 /// Returns whether `head` is the start of a database file that was not closed cleanly.
@@ -56,7 +56,7 @@ pub fn is_unclosed(head: &[u8]) -> bool {
 
 /// One open redb file. Lives as long as the last [`View`](crate::view::View) of it.
 pub(crate) struct OpenFile {
-    /// Always set, except during the drop, which must run under the guard.
+    /// Always `Some` until `drop` takes the database, in order to close it inside the error guard.
     db: Option<Database>,
     writes_stopped: Arc<AtomicBool>,
     pub(crate) pages: PageChecker,
@@ -75,7 +75,8 @@ impl fmt::Debug for OpenFile {
 }
 
 impl OpenFile {
-    /// Opens the main file of `medium`, and reads its format and state. None if there is no such file.
+    /// Opens the main file of `medium`, and reads its format version and state. Returns `None` if there is no such
+    /// file.
     pub(crate) fn open(
         medium: &dyn Medium,
         guard: &Arc<ErrorGuard>,
@@ -213,7 +214,7 @@ impl OpenFile {
         };
         let set = write_txn.set_durability(durable);
         set.map_err(|error| guard.redb("begin a write", error))?;
-        // Otherwise a start after a crash would have to read the whole file.
+        // Quick repair saves the allocator state. Without it, startup after a crash would have to read the whole file.
         write_txn.set_quick_repair(durability == Durability::Checkpoint);
         let value = fill(&write_txn).map_err(|error| guard.redb("write", error))?;
         hit(Failpoint::BeforeCommit);
@@ -242,13 +243,14 @@ impl OpenFile {
         self.writes_stopped.store(true, Ordering::Release);
     }
 
-    /// Can be upgraded until redb has closed the file, which happens after the last [`View`](crate::view::View) of it
-    /// is dropped.
+    /// Returns a weak reference that can be upgraded until redb closes the file, which happens after the file's last
+    /// [`View`](crate::view::View) is dropped.
     pub(crate) fn liveness_handle(&self) -> Weak<AtomicBool> {
         Arc::downgrade(&self.writes_stopped)
     }
 
-    /// Reads the rows of etched's own table. The format comes first, because the other rows depend on it.
+    /// Reads the rows of etched's internal table. The format version is read first, because the other rows depend on
+    /// it.
     fn read_internal_table(&self) -> Result<(u32, FileState)> {
         let guard = &self.guard;
         let failed = |error: redb::Error| guard.redb("read", error);
@@ -374,7 +376,7 @@ pub(crate) fn put_state(
     Ok(())
 }
 
-/// Appends records after all others, and adds them to the counts in `state`.
+/// Appends records to the end of the table, and adds them to the counts in `state`.
 ///
 /// This uses redb's cursor, which fills the pages and searches only once for all records.
 pub(crate) fn append_records<'a>(

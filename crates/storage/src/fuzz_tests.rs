@@ -1,4 +1,4 @@
-//! Fuzz tests of rows and records with any bytes. For damage of redb's own pages, see `tests/damage.rs`.
+//! Fuzzes the row and record decoders with arbitrary bytes. For damage to redb's pages, see `tests/damage.rs`.
 
 use etched_fuzz::{Target, outcome, shape};
 use etched_mvcc::{RawRecord, Revision};

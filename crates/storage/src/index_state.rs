@@ -22,7 +22,7 @@ pub(crate) struct IndexState {
     pub(crate) rows: [Range<u64>; 2],
     /// Bytes of all rows.
     pub(crate) bytes: u64,
-    /// Grows with each record that is added or removed while there is an index.
+    /// A measure of change, which grows with each record that is added or removed while an index exists.
     pub(crate) changed: u64,
     pub(crate) saved: Option<IndexExtent>,
     /// The index being saved. Not persisted, so its blocks are stale after a crash.

@@ -14,7 +14,8 @@ use crate::index_state::IndexExtent;
 use crate::saved_index::{INDEX, RowKind, TABLE};
 use crate::view::View;
 
-/// The saved index of one commit. A [`View`] does not open this table, so damage in it stops no other reader.
+/// The saved index at one commit. A [`View`] does not open the index table, so damage in that table does not affect
+/// other readers.
 pub(crate) struct IndexView {
     // This field comes before `view`, because a table must be dropped before redb closes the database.
     pub(crate) table: IndexTable,

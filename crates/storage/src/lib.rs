@@ -1,52 +1,52 @@
 //! Stores the applied state in a redb file. This is what etcd calls its backend.
 //!
-//! The log makes writes durable. This file is filled later, so that the log can be shortened and a start does not
-//! replay all of it.
+//! The WAL makes writes durable. The database file is updated afterwards, so that the WAL can be truncated and startup
+//! does not have to replay all of it.
 //!
 //! ```text
 //! flusher -- Commit (state at ONE index) --> Storage --> redb --> Medium (disk, or a test's memory)
 //!                                               |
-//! readers <-- View (the last commit, fixed) ----'
+//! readers <-- View (snapshot of last commit) ---'
 //! ```
 //! Invariants:
-//! - Every commit has the applied index, the membership and all tables. So the file always has the state at one index
-//!   of the log. After a crash, this is the index of the last checkpoint.
-//! - Every value has a CRC-32C over its key and itself, which every read verifies. The row counts of a commit are
+//! - Every commit covers the applied index, the membership and all tables. The file therefore always holds the state at
+//!   a single raft log index. After a crash, this is the index of the last checkpoint.
+//! - Every value has a CRC-32C of its key and contents, which every read verifies. The row counts of a commit are
 //!   verified when the file is opened and after every full scan. redb itself does not verify what it reads.
-//! - A file gets its name only when it is complete and synced.
-//! - Only a checkpoint makes data durable. Dropping the handle does not.
+//! - A new file is renamed into place only when it is complete and synced.
+//! - Only a checkpoint (a commit with an fsync) makes data durable. Dropping the handle does not.
 //!
 //! This crate does not use gRPC or raft. It does not decide when to flush, to checkpoint or to compact.
-//! `docs/STORAGE_FORMAT.md` describes the bytes.
+//! `docs/STORAGE_FORMAT.md` describes the on-disk format.
 //!
-//! | file | what |
+//! | module | purpose |
 //! | --- | --- |
 //! | `types` | commits, tables, sizes |
-//! | `storage` | the handle: commit, publish |
-//! | `view` | reading |
-//! | `scan` | reading everything, with several threads |
+//! | `storage` | the database handle, which writes commits and publishes them to readers |
+//! | `view` | reads from a snapshot of one commit |
+//! | `scan` | reads all records in parallel |
 //! | `file` | one open redb file and its write transactions |
-//! | `removal` | removes records, and leaves full pages |
-//! | `codec` | keys, values, checksums |
+//! | `removal` | removes records, and repacks the remaining ones into full pages |
+//! | `codec` | encodes keys, values and checksums |
 //! | `encoded` | records that are encoded before their commit |
-//! | `packed` | large records in less space |
-//! | `parts` | records that are larger than a page |
-//! | `storage/space` | is there space for a commit |
-//! | `storage/defragment` | a new file for the live rows |
-//! | `saved_index`, `index_state`, `index_view`, `storage/save_index` | the key index in the file, for a fast start |
+//! | `packed` | compresses large records |
+//! | `parts` | splits records that are larger than a page |
+//! | `storage/space` | checks that a commit fits on the disk |
+//! | `storage/defragment` | copies the live rows into a new file |
+//! | `saved_index`, `index_state`, `index_view`, `storage/save_index` | save the key index, for a fast startup |
 //! | `replace` | the renames that replace an open file, and the recovery from a crash between them |
-//! | `retired` | the file that was replaced, given back in steps |
-//! | `medium` | where the file lies |
-//! | `device` | a real disk: notices a cold page cache, and writes back in order |
-//! | `prefetch` | many reads at a time |
-//! | `pages` | a checksum of every page in memory, so that nothing vanishes unseen |
-//! | `pages/unchanged` | redb's checksums of the pages that were there at the open |
-//! | `pages/volume` | writes that find no space wait in memory; free blocks go back to the volume |
-//! | `page_count` | the bytes in use |
-//! | `pages/write_behind` | writes a new file in large pieces, on a thread of its own |
-//! | `trees` | redb's checksums of branches and of its lists of free pages, verified at an open; the pages in use |
+//! | `retired` | gradually frees the disk space of a replaced file |
+//! | `medium` | abstracts over where the file is stored: on disk or in memory |
+//! | `device` | a real disk: detects a cold page cache, and writes dirty blocks back in file order |
+//! | `prefetch` | warms the page cache with concurrent reads |
+//! | `pages` | holds a checksum of every page in memory, to detect corruption that hides rows |
+//! | `pages/unchanged` | redb's checksums of the pages that existed when the file was opened |
+//! | `pages/volume` | buffers writes in memory while the disk is full, and returns free blocks to the volume |
+//! | `page_count` | estimates the bytes in use |
+//! | `pages/write_behind` | writes a new file in large batches on a background thread |
+//! | `trees` | verifies redb's branch pages and free lists when the file is opened, and finds the pages in use |
 //! | `read_only` | opens a file without changing it |
-//! | `guard` | errors and panics of redb as one line |
+//! | `guard` | converts redb's errors and panics into one-line errors |
 
 mod codec;
 mod device;

@@ -1,4 +1,4 @@
-//! Passes the file locks of redb through a backend that wraps another one.
+//! Forwards redb's file lock calls from a wrapper backend to the backend that it wraps.
 
 /// Implements a backend's lock methods by delegating to the backend in the given field.
 macro_rules! locks_of {

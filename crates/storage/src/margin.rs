@@ -1,5 +1,5 @@
-//! The ballast file, which reserves the store's disk space margin against other programs, even while no server is
-//! running.
+//! The margin file, a ballast file that reserves spare disk space for the database. Other programs cannot use that
+//! space, even while no server is running.
 //!
 //! The file has allocated blocks but no contents. Errors are ignored, because callers count only the bytes actually
 //! allocated.
@@ -12,7 +12,7 @@ use std::path::Path;
 /// Space needed for the smallest WAL segment, in bytes.
 pub(crate) const LOG_FILE_BYTES: u64 = 5 << 20;
 
-/// Bytes that the file at `path` takes on the disk.
+/// Returns the disk space allocated to the file at `path`, in bytes.
 pub(crate) fn allocated_bytes(path: &Path) -> u64 {
     std::fs::metadata(path).map_or(0, |file| file.blocks() * 512)
 }

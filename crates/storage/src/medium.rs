@@ -1,7 +1,7 @@
-//! The interface between this crate and the disk with the store's file, or the memory of a test.
+//! The interface between this crate and the place that stores the database file: a disk, or memory in tests.
 //!
 //! ```text
-//! create_copy -> fill -> sync -> install_copy        (first start and defragmentation alike)
+//! create_copy -> fill -> sync -> install_copy        (at the first startup and for a defragmentation)
 //!                                     |
 //!                                  open_main: always a complete file
 //! ```
@@ -27,7 +27,7 @@ use crate::{
 /// The space of a medium, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// Free for new data; `u64::MAX` if the medium does not know.
+    /// Space available for new data, or `u64::MAX` if unknown.
     pub available: u64,
     /// Used by the main file.
     pub used: u64,
@@ -49,19 +49,19 @@ pub trait ReplacedFile: Debug + Send {
     /// Whether the file still has a name, such as a hard link that serves as a backup.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Any I/O error.
     fn is_linked(&self) -> io::Result<bool>;
 
-    /// Its length in bytes.
+    /// Returns the file's length in bytes.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Any I/O error.
     fn length(&self) -> io::Result<u64>;
 
     /// Truncates the file to this length.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Any I/O error.
     fn truncate(&self, length: u64) -> io::Result<()>;
 }
 
@@ -89,18 +89,19 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// The path of the main file for messages.
     fn name(&self) -> String;
 
-    /// Opens the main file; `None` if there is none. Its name is durable when this returns: the process that installed
-    /// the file may have been killed before it synced the name, and a power cut must not bring back the previous file.
+    /// Opens the main file, or returns `None` if there is none. The file's directory entry is durable when this
+    /// returns. The process that installed the file may have been killed before it synced the directory, and a power
+    /// failure must not bring back the previous file.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if another process is replacing the file; else the operating system's.
+    /// [`io::ErrorKind::WouldBlock`] if another process is replacing the file, or any other I/O error.
     fn open_main(&self) -> io::Result<Option<Box<dyn StorageBackend>>>;
 
-    /// Whether the file that [`open_main`](Self::open_main) opened last is still the main file. The caller asks this
-    /// after it has got the lock, because the previous owner of the lock may have installed another file.
+    /// Returns whether the file that [`open_main`](Self::open_main) opened last is still the main file. Call this after
+    /// acquiring the file lock, because the previous lock holder may have installed another file.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Any I/O error.
     fn is_main(&self) -> io::Result<bool> {
         Ok(true)
     }
@@ -115,16 +116,17 @@ pub trait Medium: Debug + Send + Sync + 'static {
         false
     }
 
-    /// Creates an empty copy, and removes one that a crash left behind.
+    /// Creates the empty temporary file (the copy) that will become the main file. First removes any copy that a crash
+    /// left behind.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if another process is making one; else the operating system's.
+    /// [`io::ErrorKind::WouldBlock`] if another process is writing a copy, or any other I/O error.
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>>;
 
     /// Removes what an unfinished replacement has left behind.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Any I/O error.
     fn discard_copy(&self) -> io::Result<()>;
 
     /// Opens the main file for writing, so that its space stays allocated until the handle is dropped, even after an
@@ -136,10 +138,11 @@ pub trait Medium: Debug + Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Replaces the main file by the synced copy. After a crash, [`open_main`](Self::open_main) finds one of the two.
+    /// Replaces the main file with the synced copy. After a crash, [`open_main`](Self::open_main) finds either the old
+    /// file or the new one.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Any I/O error.
     fn install_copy(&self) -> io::Result<()>;
 
     /// Returns whether the main path is known to still refer to the old file after [`install_copy`](Self::install_copy)
@@ -151,7 +154,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// Turns these ranges of the main file into holes.
     ///
     /// # Errors
-    /// The operating system's. Not every file system has holes.
+    /// Any I/O error. Not every file system supports holes.
     fn punch_holes(&self, _ranges: &[Range<u64>]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -168,7 +171,7 @@ pub trait Medium: Debug + Send + Sync + 'static {
     /// The free and the used space. Reserved bytes count as free.
     ///
     /// # Errors
-    /// The operating system's.
+    /// Any I/O error.
     fn space(&self) -> io::Result<DiskSpace>;
 }
 
@@ -250,8 +253,8 @@ impl Medium for FileMedium {
     }
 
     fn create_copy(&self) -> io::Result<Box<dyn StorageBackend>> {
-        // Removes the file of a process that has ended, but not one that another process is still writing.
-        // NFS gives an exclusive lock only on a file that is open for writing.
+        // Remove a copy left by a process that has exited, but not a copy that another process is still writing. NFS
+        // grants an exclusive lock only on a file that is open for writing.
         if let Some(stale) = if_present(OpenOptions::new().write(true).open(&self.copy))? {
             match stale.try_lock() {
                 Ok(()) => if_present(std::fs::remove_file(&self.copy))?,

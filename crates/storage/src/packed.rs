@@ -1,11 +1,12 @@
-//! Compresses large records with LZ4, if that saves enough.
+//! Compresses large records with LZ4, if that saves enough space.
 //!
-//! Objects of Kubernetes shrink to a quarter. Several of them then share a page, where one needed two pages before, and
-//! a list reads fewer pages. Callers of this crate see uncompressed records only.
+//! Kubernetes objects shrink to a quarter of their size. Several compressed objects share a page, whereas a single
+//! uncompressed one needs two pages, so a list request reads fewer pages. Callers of this crate see only uncompressed
+//! records.
 
 use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
 
-/// Shorter records are not packed, because many of them share a page anyway.
+/// Records shorter than this are not compressed, because many of them share a page anyway.
 const BYTES_MIN: usize = 512;
 /// A record is compressed only if that saves at least 1/n of its size.
 const MIN_SAVING_DIVISOR: usize = 8;
@@ -14,7 +15,8 @@ const LENGTH_BYTES: usize = 4;
 /// An LZ4 block decompresses to at most this many times its length.
 const RATIO_MAX: usize = 255;
 
-/// Appends the packed form to `out`. If that does not save enough, returns false and leaves `out` unchanged.
+/// Appends the compressed form of `bytes` to `out`. If compression does not save enough space, returns false and leaves
+/// `out` unchanged.
 pub(crate) fn compress(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
     let Some(length) = u32::try_from(bytes.len()).ok().filter(|_| bytes.len() >= BYTES_MIN) else {
         return false;
@@ -30,7 +32,7 @@ pub(crate) fn compress(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
     worth.is_some()
 }
 
-/// Unpacks a record into `buffer`.
+/// Decompresses a record into `buffer`.
 pub(crate) fn decompress<'a>(packed: &[u8], buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let (length, block) = packed.split_first_chunk::<LENGTH_BYTES>()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;

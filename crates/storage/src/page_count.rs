@@ -1,26 +1,26 @@
 //! Estimates the bytes in use from the last page count, adjusted for rows added or removed since.
 //!
-//! A count reads a fortieth of the file, and is due once a sixteenth of the store has changed. A row occupies at most
-//! twice its size, so the estimate is off by at most that sixteenth.
+//! Counting the pages reads a fortieth of the file. A recount is due once a sixteenth of the database has changed. A
+//! row occupies at most twice its size, so the estimate is off by at most a sixteenth of the database.
 
 const RECOUNT_DIVISOR: u64 = 16;
 /// Minimum amount of change that justifies a recount.
 const CHANGED_BYTES_MIN: u64 = 256 << 10;
-/// The overhead of densely filled pages is the bytes of their rows divided by this.
+/// Densely filled pages have an overhead of 1/n of the size of their rows.
 const OVERHEAD_DIVISOR: u64 = 24;
 
 /// Space used by the pages of all tables.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PageUsage {
     pub(crate) bytes: u64,
-    /// Bytes that a copy would save by filling the leaves better. This comes from a sample.
+    /// Bytes that a defragmentation would save by packing the leaves more densely, estimated from a sample.
     pub(crate) reclaimable: u64,
 }
 
 /// The result of the most recent page count. Not persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct PageCount {
-    /// Bytes of the pages that rows did not occupy. None before the first count.
+    /// The bytes of the counted pages that were not occupied by rows. `None` before the first count.
     overhead: Option<u64>,
     /// The part of the overhead that defragmentation would reclaim.
     reclaimable: u64,
@@ -28,7 +28,7 @@ pub(crate) struct PageCount {
     pub(crate) changed: u64,
 }
 
-/// The bytes that `rows` bytes of rows take in densely filled pages.
+/// Returns the space that rows with a total size of `rows` bytes occupy in densely filled pages.
 pub(crate) const fn dense_bytes(rows: u64) -> u64 {
     rows + rows / OVERHEAD_DIVISOR
 }
@@ -44,7 +44,7 @@ impl PageCount {
 
     /// Estimates the size of the pages in use, given that the rows now total `rows` bytes.
     pub(crate) fn in_use(self, rows: u64) -> u64 {
-        // redb merges a leaf that is less than a third full.
+        // The overhead is capped, because redb merges any leaf that is less than a third full.
         self.overhead.map_or(dense_bytes(rows), |overhead| rows + overhead.min(3 * rows))
     }
 

@@ -30,7 +30,8 @@ const PAGE_HEAD_BYTES: usize = 8;
 pub(crate) const ROW_BYTES_MAX: usize = BLOCK - PAGE_HEAD_BYTES - REVISION_BYTES;
 /// Page overhead of one part, in bytes.
 pub(crate) const PART_HEAD_BYTES: usize = PAGE_HEAD_BYTES + KEY_BYTES;
-/// Maximum size of a part, including overhead. Longer runs of pages are rarely free, so the file would grow instead.
+/// Maximum size of a part, including overhead. A larger part would need a long run of free pages, which rarely exists,
+/// so the file would have to grow.
 const PAGES_BYTES_MAX: usize = 64 << 10;
 
 /// The lengths of the parts of a stored record that is longer than [`ROW_BYTES_MAX`].
@@ -72,7 +73,7 @@ pub(crate) fn split(
     Ok((end + usize::from(count) * PART_HEAD_BYTES) as u64)
 }
 
-/// Replaces the contents of `joined` by the parts of a record. Returns false if one is missing.
+/// Replaces the contents of `joined` with the concatenated parts of a record. Returns false if a part is missing.
 pub(crate) fn read(
     table: &impl ReadableTable<PartKey, &'static [u8]>,
     revision: Revision,

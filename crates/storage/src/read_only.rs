@@ -4,8 +4,9 @@
 //! redb ──write──> Overlay ──> blocks in memory
 //! redb ──read───> Overlay ──> these blocks, else the file
 //! ```
-//! redb has a read-only mode, but it refuses the file of a server that was killed. redb writes little when it opens a
-//! file: a header, and a few bits for each page. The file may be read-only, or belong to another user.
+//! redb has a read-only mode, but that mode rejects a file left by a killed server. The overlay stays small, because
+//! redb writes only a header and a few bits per page when it opens a file. The file may be read-only, or belong to
+//! another user.
 //!
 //! Invariant: no byte of the file changes, and no other file is created.
 
@@ -26,7 +27,7 @@ use crate::medium::{DiskSpace, FileMedium, Medium};
 
 const BLOCK: u64 = 4096;
 
-/// A file that is only read.
+/// A medium that never modifies its file.
 #[derive(Debug)]
 pub(crate) struct ReadOnlyMedium {
     files: FileMedium,
@@ -141,7 +142,7 @@ impl StorageBackend for ReadOnlyFile {
     }
 }
 
-/// A file, and the blocks that were written over it in memory.
+/// A file, together with the blocks that redb has overwritten. These blocks exist only in memory.
 #[derive(Debug)]
 struct Overlay {
     file: Box<dyn StorageBackend>,
@@ -151,7 +152,7 @@ struct Overlay {
 #[derive(Debug)]
 struct Written {
     length: u64,
-    /// Blocks that were not written are read from the file up to this offset; after it, they are zeros.
+    /// Unwritten blocks below this offset are read from the file. Unwritten blocks beyond it read as zeros.
     visible_bytes: u64,
     blocks: BTreeMap<u64, Box<[u8]>>,
 }
@@ -180,7 +181,8 @@ impl Overlay {
     }
 }
 
-/// Splits `length` bytes at `offset` by block. Yields the block's number, the offset in it, and the range in the bytes.
+/// Splits `length` bytes at `offset` at block boundaries. For each block, yields the block number, the offset within
+/// the block, and the corresponding range within `0..length`.
 fn split_by_block(offset: u64, length: usize) -> impl Iterator<Item = (u64, usize, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {

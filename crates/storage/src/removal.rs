@@ -1,14 +1,14 @@
-//! Removes records, and packs the rows that stay between them into full pages.
+//! Removes records, and repacks the remaining rows between them into full pages.
 //!
 //! ```text
 //! before  [ a x b ] [ x x c ] [ d x e ] [ x f x ]      x is removed
 //! after   [ a b c ] [ d e f ]
 //! ```
-//! New records go to the end of the table, so nothing else fills the gaps, and redb merges a leaf only when less than a
-//! third of it is left. A removal writes its leaf again anyway, so packing usually writes fewer pages.
+//! New records are appended to the end of the table, so nothing else fills the gaps, and redb merges a leaf only when
+//! it is less than a third full. A removal rewrites its leaf anyway, so repacking usually writes fewer pages.
 //!
-//! Invariant: a run is packed only if that writes at most one page for each removed record. `storage/space` relies on
-//! this.
+//! Invariant: a run of adjacent rows is repacked only if that writes at most one page per removed record.
+//! `storage/space` relies on this.
 
 use std::ops::Bound::Included;
 
@@ -26,7 +26,7 @@ use crate::{
 const GAP_BYTES: usize = 4 * BLOCK;
 /// Bytes of a leaf that are not rows.
 const LEAF_HEAD_BYTES: usize = 4;
-/// Bytes of a leaf that a row needs in addition to its value: the key, and the offset of its end.
+/// Per-row overhead in a leaf, in bytes: the key, and the end offset of the value.
 const ROW_HEAD_BYTES: usize = REVISION_BYTES + 4;
 /// The first and last leaf of a run may also contain rows outside the run.
 const BORDER_PAGES: usize = 2;
@@ -71,7 +71,8 @@ struct Removed {
     parts: Option<u16>,
 }
 
-/// A sequence of adjacent rows that begins and ends with a removed row. It holds at most [`GAP_BYTES`] per removal.
+/// A sequence of adjacent rows that begins and ends with a removed row. It holds at most [`GAP_BYTES`] of remaining
+/// rows per removed row.
 #[derive(Default)]
 struct Run {
     removed: Vec<Removed>,
@@ -82,8 +83,9 @@ struct Run {
 }
 
 impl Run {
-    /// Reads the run that starts at the first of `revisions`, and returns how many of them it covers (at least one). It
-    /// does not scan for a revision more than `gap_max` ahead, which would read pages needlessly.
+    /// Reads the run that starts at `revisions[0]`, and returns how many of `revisions` the run covers (at least one).
+    /// The run ends if the next revision to remove is more than `gap_max` ahead, because scanning that far would read
+    /// pages needlessly.
     fn read(
         &mut self,
         table: &Records<'_>,

@@ -3,8 +3,9 @@
 //! ```text
 //! db ──rename──> db.replaced;   db.new ──rename──> db;   sync the directory;   remove db.replaced
 //! ```
-//! A single rename would be atomic, but it is unsafe on an SMB share. There, a rename onto an open file fails and
-//! still deletes that file when it is closed. Any such attempt would lose the store, so all file systems get two renames.
+//! A single rename would be atomic, but it is unsafe on an SMB share. There, a rename onto an open file fails, yet the
+//! target file is still deleted when it is closed. Even attempting such a rename would lose the database, so two
+//! renames are used on every file system.
 //!
 //! Invariant: if `db` is missing while both other files exist, `db.replaced` is the store. It is complete at its last
 //! checkpoint, and the next open renames it back. In any other state, `db.replaced` is a leftover.
@@ -52,7 +53,7 @@ pub(crate) fn replace_open_file(main: &Path) -> io::Result<()> {
     if let Err(error) = fs::rename(copy_path(main), main) {
         // On a network file system, a rename can take effect even though it reports failure.
         if matches!(main.try_exists(), Ok(false)) {
-            // If this fails too, the next open does it.
+            // If this rename fails too, the next open retries it.
             let _ = fs::rename(&replaced, main).and_then(|()| directory.sync_all());
         }
         return Err(error);
@@ -62,7 +63,8 @@ pub(crate) fn replace_open_file(main: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the old file of a finished replacement. An error costs only space, until the next open or copy.
+/// Removes the old file after a completed replacement. An error only wastes disk space until the next open or
+/// defragmentation.
 pub(crate) fn remove_replaced(main: &Path) {
     if matches!(is_interrupted(main), Ok(false)) {
         let _ = fs::remove_file(replaced_path(main));

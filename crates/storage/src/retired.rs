@@ -3,9 +3,9 @@
 //! With the `discard` mount option, deleting a file of several hundred megabytes keeps the disk busy and stalls WAL
 //! fsyncs. This module therefore keeps the file open and truncates it gradually.
 //!
-//! Invariant: the file is truncated only when it has no readers. redb has closed it, and so has any other process, such
-//! as a backup, that opened it under its old name. The file is unlinked, so it cannot be opened again and disappears
-//! after a crash.
+//! Invariant: the file is truncated only when it has no readers. That means redb has closed it, and so has every other
+//! process (a backup, for example) that opened it under its old name. The file is unlinked, so it cannot be opened
+//! again and disappears after a crash.
 
 use std::sync::{Weak, atomic::AtomicBool};
 
@@ -19,7 +19,7 @@ pub struct RetiredFile {
     file: Option<Box<dyn ReplacedFile>>,
     /// Alive as long as redb has the file open.
     readers: Weak<AtomicBool>,
-    /// Set once no other process was found to have the file open.
+    /// Set once a check has found that no other process has the file open.
     is_exclusive: bool,
 }
 
@@ -43,8 +43,8 @@ impl RetiredFile {
         self.has_views() || !self.is_exclusive && is_open()
     }
 
-    /// Frees about `bytes`. Returns false if there is no more to do. Does nothing while the file [is
-    /// read](Self::has_readers).
+    /// Frees about `bytes` of disk space. Returns false if nothing is left to free. Does nothing while the file has
+    /// [readers](Self::has_readers).
     pub fn shrink(&mut self, bytes: u64) -> bool {
         let Some(file) = &self.file else { return false };
         if self.has_readers() {
@@ -87,7 +87,7 @@ mod tests {
         assert_eq!(std::fs::metadata(&link).unwrap().len(), before);
     }
 
-    /// A file on a system that cannot tell who has it open.
+    /// A file on a system that cannot report which processes have the file open.
     #[derive(Debug)]
     struct AsOnMacos(std::fs::File);
 

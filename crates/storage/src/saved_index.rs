@@ -1,8 +1,8 @@
 //! The rows of the saved key index. `etched_mvcc` defines the contents of a block.
 //!
 //! ```text
-//! table `key_index`   blocks:    stale | the saved index | the one that is being saved, or was interrupted
-//!                     removals:  stale | since the saved index was begun ...
+//! table `key_index`   blocks:    stale | the saved index | an index whose save is in progress or was interrupted
+//!                     removals:  stale | removals since the save of the saved index began ...
 //! ```
 //! Both kinds of rows are numbered without gaps.
 //!
@@ -39,7 +39,8 @@ impl RowKind {
 }
 
 impl IndexState {
-    /// Records that a commit added `added` records and removed the given ones, `bytes` in total.
+    /// Records that a commit added `added` records and removed the records in `removed`. `bytes` is the total size of
+    /// both.
     pub(crate) fn record_commit(
         &mut self,
         write_txn: &WriteTransaction,
@@ -83,7 +84,7 @@ impl IndexState {
         }
     }
 
-    /// The blocks of an interrupted save, after those of the saved index.
+    /// Returns the row numbers of the blocks that an interrupted save left after the blocks of the saved index.
     fn interrupted(&self) -> Range<u64> {
         let end = self.rows[RowKind::Block as usize].end;
         self.saved.as_ref().filter(|_| self.saving.is_none()).map_or(end, |saved| saved.blocks.end)

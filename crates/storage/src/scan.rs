@@ -1,16 +1,16 @@
 //! Reads all records in parallel, verifying each record and the total count. Startup waits for this scan.
 //!
 //! ```text
-//! thread 0   [ read | claimed |        left        ]          [ read | claimed | left ]
-//!                                ^ thread 1, done with its own, takes the upper half ^
+//! thread 0   [ read | claimed |     remaining      ]          [ read | claimed | remaining ]
+//!                                ^ idle thread 1 steals the upper half ^
 //! ```
 //! The scan uses work stealing. One thread starts with all records, and an idle thread takes half of another thread's
 //! remaining range. All threads therefore finish at about the same time, even if a compaction has left large gaps.
 //! Splitting the range up front could not achieve this, because the distribution of the records is not known in
 //! advance.
 //!
-//! Invariant: the ranges of main revisions that are read or claimed never overlap. Together with the ranges that are
-//! left, they cover everything.
+//! Invariant: the ranges of main revisions that are read or claimed never overlap. Together with the remaining ranges,
+//! they cover all revisions.
 
 use std::{
     ops::ControlFlow,
@@ -78,8 +78,8 @@ impl WorkRanges {
         Some(ranges[thread])
     }
 
-    /// Claims revisions from `main` on in the thread's range. Returns the end of the claimed part, or None if another
-    /// thread has taken `main`.
+    /// Claims the next revisions in the thread's range, starting at `main`. Returns the end of the claimed part, or
+    /// `None` if another thread has stolen the range that contains `main`.
     fn claim(&self, thread: usize, main: i64) -> Option<i64> {
         let range = &mut self.ranges()[thread];
         if main >= range.until {

@@ -12,7 +12,7 @@
 //!
 //! Invariant: a page is followed only after its checksum has matched. The walk therefore terminates whatever the file
 //! contains.
-//! Invariant: no block counts as free in a file whose header or tables have a form that this module does not know.
+//! Invariant: no block is treated as free if this module does not recognise the format of the file's header or tables.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -32,7 +32,8 @@ const PAGE_BYTES: usize = 12;
 const REGION_HEAD_PAGES: usize = 16;
 const REGION_DATA_PAGES: usize = 20;
 const COMMITS: [usize; 2] = [64, 192];
-/// Header flags: the second slot holds the latest commit; that commit was synced before the header pointed to it.
+/// Header flags. `SECOND_COMMIT` means that the second slot holds the latest commit. `TWO_PHASES` means that the latest
+/// commit was synced before the header pointed to it.
 const SECOND_COMMIT: u8 = 1;
 const TWO_PHASES: u8 = 4;
 /// Header flag that is set while the file is open.
@@ -53,14 +54,14 @@ const VALUE_WIDTH: usize = 47;
 const LEAF: u8 = 1;
 const BRANCH: u8 = 2;
 
-/// The table of records, and redb's table of pages that only older readers still need.
+/// The names of the records table, and of redb's table that lists the pages that only older readers still need.
 const RECORDS: &[u8] = b"key";
 const UNREACHABLE_PAGES: &[u8] = b"data_pages_unreachable";
 /// The redb system tables that this module understands. Any other one, such as the savepoint table, may keep more pages
 /// in use.
 const KNOWN_TABLES: [&[u8]; 4] =
     [UNREACHABLE_PAGES, b"allocator_state", b"data_pages_allocated", b"system_pages_unreachable"];
-/// A count samples one pair of adjacent leaves for every this many leaves of records.
+/// While counting pages, one pair of adjacent leaves is sampled per this many leaves of the records table.
 const SAMPLE_LEAVES: u64 = 127;
 /// After this many samples, the sampling interval grows with the leaf count. Each sample may wait for the disk, and the
 /// count blocks commits.
@@ -71,8 +72,9 @@ pub(crate) fn commit_slot(header: &[u8]) -> Option<bool> {
     header.get(FLAGS).map(|flags| flags & SECOND_COMMIT != 0)
 }
 
-/// Verifies the trees of the last commit. `allocator` adds redb's own tables, which matter only for writing. Passes the
-/// first block and the checksum of each page to `found`. While `is_cold` returns true, it reads many pages at a time.
+/// Verifies the trees of the last commit. If `allocator` is set, this includes redb's system tables, which matter only
+/// for writing. Passes the first block and the checksum of each page to `found`. While `is_cold` returns true, pages
+/// are prefetched with concurrent reads.
 ///
 /// # Errors
 /// [`io::ErrorKind::InvalidData`] for a damaged page; the errors of `file`.
@@ -144,7 +146,7 @@ fn reclaimable_bytes(file: &dyn StorageBackend, leaf: Page, next: Page) -> Optio
     let gap = leaf.len() - used_bytes(&leaf, widths)?;
     let head = 4 + widths.key?;
     let first_row = head + read_le::<4>(&next, 4)?.checked_sub(4 + head * key_count(&next))?;
-    // A row of several pages is from an older format. A copy splits it into parts.
+    // A row that spans several pages comes from an older format. Defragmentation splits such a row into parts.
     Some(if leaf.len() > BLOCK { gap.saturating_sub(BLOCK / 2) } else { gap - gap % first_row })
 }
 
@@ -234,7 +236,7 @@ pub(crate) struct PageChecksum {
 }
 
 impl PageChecksum {
-    /// Encodes a variable width in the packed form.
+    /// The value that represents a variable width in the packed form.
     const VARIES: u8 = u8::MAX;
 
     /// Returns `None` if a width does not fit in a byte, which never happens for our tables.
@@ -272,7 +274,7 @@ impl PageChecksum {
 #[derive(Clone, Copy)]
 enum Leaves {
     All,
-    /// Only the first leaf, which gives the depth of all leaves.
+    /// Only the first leaf, which reveals the depth of all leaves. Holds that depth once it is known.
     First(Option<usize>),
 }
 
@@ -285,7 +287,7 @@ struct TreeWalker<'f> {
     extent: WalkScope,
     is_cold: &'f dyn Fn() -> bool,
     found: RefCell<&'f mut dyn FnMut(Page)>,
-    /// Whether the header, and all tables so far, have a known form.
+    /// Whether the header and all tables visited so far have a recognised format.
     is_known: Cell<bool>,
 }
 
@@ -308,8 +310,8 @@ impl TreeWalker<'_> {
                     false => Ok(()),
                 };
                 let walked = self.walk(root, 0, (name, widths), &mut { leaves }, &mut visit);
-                // The store is usable without its saved index. The damaged page was passed to `found`, so reading it
-                // fails.
+                // Ignore damage in the saved index, because the database is usable without it. The damaged page's
+                // checksum was passed to `found`, so any later read of that page fails.
                 if needs_all || name != crate::saved_index::TABLE.as_bytes() {
                     walked?;
                 }
@@ -372,7 +374,8 @@ impl TreeWalker<'_> {
         visit(&page)
     }
 
-    /// Ignores errors, because the walk reads these pages again.
+    /// Loads the children of `branch` into the page cache. Errors are ignored, because the walk reads these pages
+    /// again.
     fn prefetch_children(&self, branch: &[u8]) {
         let pages: Vec<_> = children(branch).filter_map(|child| self.locate(child).ok()).collect();
         let file = self.file;
@@ -401,7 +404,7 @@ fn damaged(offset: u64) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// redb's checksum of a page. None if it is no valid page.
+/// Computes redb's checksum of a page. Returns `None` if the page is malformed.
 fn checksum(page: &[u8], widths: Widths) -> Option<u128> {
     page.get(..used_bytes(page, widths)?).map(XxHash3_128::oneshot)
 }
@@ -450,8 +453,8 @@ fn rows(leaf: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     (0..count).filter_map(move |nth| field(nth).zip(field(count + nth)))
 }
 
-/// The bytes of a page that its checksum covers: up to the last key of a branch, or the last value of a leaf. The ends of
-/// keys and values are listed unless they have a fixed width.
+/// Returns how many bytes of a page its checksum covers: up to the last key of a branch, or the last value of a leaf. A
+/// page lists the end offsets of its keys and values, unless they have a fixed width.
 fn used_bytes(page: &[u8], widths: Widths) -> Option<usize> {
     let count = key_count(page);
     let last = count.checked_sub(1)?;

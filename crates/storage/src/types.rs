@@ -19,7 +19,7 @@ pub struct Applied {
     pub term: u64,
 }
 
-/// A table of byte rows, with the name, keys and values of etcd's bucket.
+/// A table of raw key-value rows, with the same name, keys and values as the corresponding etcd bucket.
 ///
 /// Records (etcd's bucket `key`) have their own type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -85,12 +85,12 @@ impl Table {
 pub struct Commit {
     /// The applied index after this commit. It must not be lower than the previous commit's.
     pub applied: Applied,
-    /// The members of the raft group at that index. `None`: they have not changed.
+    /// The raft membership at that index, or `None` if it has not changed.
     pub conf_state: Option<ConfState>,
     /// New records in the order of their revisions, all above every record in the file.
     pub records: Vec<(Revision, Record)>,
-    /// Records that a compaction dropped, in any order. Records that do not exist are skipped.
-    /// [`Sweep::dropped`](etched_mvcc::Sweep) says which records must be removed in an earlier commit than others.
+    /// Records that a compaction dropped, in any order. Records that do not exist are skipped. See
+    /// [`Sweep::dropped`](etched_mvcc::Sweep) for the required order of removals across commits.
     ///
     /// The row `scheduledCompactRev` of that compaction must be in this commit or in an earlier one.
     pub removed: Vec<Revision>,
@@ -184,7 +184,8 @@ pub struct Sizes {
     pub copy_bytes: u64,
     /// The part of `live_bytes` that the rows would need in densely packed pages.
     pub row_bytes: u64,
-    /// The sum of [`Commit::record_bytes`] since the open, up to the commit that these sizes describe.
+    /// The sum of [`Commit::record_bytes`] over all commits since the file was opened, up to the commit that these
+    /// sizes describe.
     pub received_bytes: u64,
 }
 
@@ -193,12 +194,12 @@ pub struct Sizes {
 pub struct CheckProgress {
     /// The offset at which the check continues.
     pub end: u64,
-    /// The offset at which it is complete.
+    /// The offset at which the check is complete.
     pub length: u64,
 }
 
-/// The checksums of a file's blocks. If the file is opened again with them, a block that was damaged since is found
-/// when it is read.
+/// The checksums of a file's blocks. If the file is reopened with these checksums, any block that has been damaged in
+/// the meantime is detected when it is read.
 #[derive(Debug, Clone, Default)]
 pub struct BlockChecksums(pub(crate) Arc<RwLock<Vec<AtomicU32>>>);
 
@@ -214,8 +215,9 @@ pub struct Options {
     /// The file is synced after this many bytes. Default 1 MiB.
     ///
     /// WAL fsyncs wait for each such sync, which takes a few milliseconds at the default. A smaller value would sync
-    /// this file more often than the WAL. A commit of at least four times this size is synced in pieces of four times
-    /// this size. ext4 and XFS can write back part of a file, so sixteen times as many bytes accumulate there.
+    /// this file more often than the WAL. For a commit of at least four times this size, the interval between syncs is
+    /// four times as large. On ext4 and XFS, which can write back part of a file, sixteen times as many bytes
+    /// accumulate before a sync.
     pub unsynced_bytes: usize,
     /// Buffer writes in memory, and write and fsync them in long runs on a background thread. Intended for filling a
     /// file that is not in use yet. Default false.
@@ -225,13 +227,14 @@ pub struct Options {
     /// Buffer writes in memory while the disk is full. The caller must check
     /// [`Storage::has_backlog`](crate::Storage::has_backlog) before relying on a checkpoint. Default false.
     pub survives_full_disk: bool,
-    /// A ballast file on the same volume that reserves the store's margin against other programs. Default none.
+    /// A ballast file on the same volume that reserves the database's disk space margin, so that other programs cannot
+    /// use it. Default none.
     pub margin_file: Option<PathBuf>,
     /// Whether a WAL may contain entries beyond this file. Default false.
     ///
-    /// A restore assumes that a cleanly closed file is complete, so the file stays [unclosed](crate::is_unclosed) while
-    /// a rejected commit is missing from it. A file that was found unclosed stays so until it reaches [the end of the
-    /// log](crate::Storage::set_log_end).
+    /// A restore assumes that a cleanly closed file is complete, so the file remains marked as
+    /// [unclosed](crate::is_unclosed) while a rejected commit is missing from it. A file that was already unclosed when
+    /// it was opened remains so until its applied index reaches [the end of the log](crate::Storage::set_log_end).
     pub has_log: bool,
     /// The limits for filling a new file from a snapshot or from etcd's database. Default [`FillLimits::DEFAULT`].
     pub fill: FillLimits,
@@ -246,8 +249,9 @@ pub struct FillLimits {
     pub commit_rows: usize,
     /// The value for [`Options::unsynced_bytes`].
     pub sync_bytes: usize,
-    /// Maximum size of a key index built while the file is filled; a larger one is dropped. The snapshot's sender
-    /// controls that size, and a member that is still serving holds another index in memory.
+    /// Maximum size of a key index that is built while the file is filled. A larger index is dropped. The limit exists
+    /// because the snapshot's sender controls the size, and a member that is still serving already holds another index
+    /// in memory.
     pub index_bytes: usize,
 }
 

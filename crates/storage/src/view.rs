@@ -26,8 +26,8 @@ use crate::{
     types::{Applied, Counts, Table},
 };
 
-/// Revisions at most this far apart are read with one scan, even if the records are small. Skipping a row costs a
-/// twentieth of a lookup.
+/// Upper limit on the gap between two revisions that are read with one scan, however small the records are. Skipping a
+/// row costs a twentieth of a lookup.
 const SCAN_GAP_MAX: i64 = 20;
 /// Bytes of a page that a row needs in addition to its record.
 const ROW_BYTES: u64 = 24;
@@ -122,7 +122,7 @@ impl View {
         &self.state.index
     }
 
-    /// The index of this view.
+    /// Returns the raft log position of this view.
     pub const fn applied(&self) -> Applied {
         self.state.applied
     }
@@ -164,7 +164,7 @@ impl View {
         self.file.pages.preload(offset, buffer)
     }
 
-    /// Reads the pages of a record, and does not decode it.
+    /// Reads the pages of a record without decoding it.
     fn read_pages(&self, revision: Revision) -> Result<()> {
         let guard = &self.file.guard;
         guard.run(|| {
@@ -268,7 +268,7 @@ impl View {
                     let Revision { main, sub } = revision;
                     return Err(guard.damaged(format!("record {main}.{sub} is out of order")));
                 }
-                // The values of a leaf lie next to each other in memory.
+                // The values in a leaf are adjacent in memory, so a jump in the address indicates a new leaf.
                 let Range { start, end } = stored.as_ptr_range();
                 if gap_check == GapCheck::PerLeaf && last_end.replace(end) != Some(start) {
                     self.check_before(Excluded(revision), last)?;
@@ -387,7 +387,8 @@ impl View {
                 place += 1;
                 passed = 0;
             }
-            // One revision may have any number of records.
+            // A main revision may have any number of records, so seek to the next wanted record after skipping too
+            // many.
             if let (true, Some(next)) = (passed > self.scan_gap_max, revisions.get(place)) {
                 rows = self.records.range(*next..=*last).map_err(failed)?;
                 passed = 0;

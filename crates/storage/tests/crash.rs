@@ -75,7 +75,7 @@ impl Replayed {
                 Surviving::Some(_) => random.below(2) == 0,
             };
             match step {
-                // A write may be torn at a sector.
+                // A write may be torn at a sector boundary.
                 Step::Write(id, offset, data) if matches!(kept, Surviving::Some(_)) && !keep => {
                     let sectors = data.len() / 512;
                     if sectors > 1 && random.below(2) == 0 {
@@ -129,8 +129,8 @@ fn run(seed: u64) -> (Vec<Step>, Vec<Written>) {
     (steps, written)
 }
 
-/// Defragments with commits between the steps, as on a live server. Buffered commits become durable with the copy, and
-/// checkpoints in the old file. The old file's space is released at the end.
+/// Defragments with commits between the steps, as on a live server. Buffered commits become durable when the copy is
+/// installed, whereas checkpoints are already durable in the old file. The old file's space is released at the end.
 fn defragment(medium: &MemMedium, storage: &Storage, workload: &mut Workload) -> Vec<Written> {
     let mut written = Vec::new();
     let mut copy = storage.begin_defragment().expect("there is room");

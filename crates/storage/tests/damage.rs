@@ -36,7 +36,7 @@ fn places(bytes: &[u8], stride: usize) -> Vec<usize> {
     header.step_by(7).chain(used.map(|(place, _)| place).skip(512).step_by(stride)).collect()
 }
 
-/// Runs `job` for every place on a thread of its own, so that an endless loop fails the test.
+/// Runs `job` for every offset in `places` on a separate thread, so that an endless loop fails the test.
 fn for_each_place(places: Vec<usize>, job: impl Fn(usize) + Send + 'static) {
     let (sender, receiver) = mpsc::channel();
     let worker = thread::spawn(move || {
@@ -201,7 +201,8 @@ fn a_check_finds_a_flipped_byte_in_any_page_of_records_also_behind_the_cache() {
     }
 }
 
-/// Startup with a saved index reads no old records, and a record's checksum cannot reveal that the record is hidden.
+/// With a saved index, startup reads no old records. A record's checksum cannot reveal that page damage hides the
+/// record.
 #[test]
 fn a_leaf_that_lost_a_row_while_the_file_was_closed_is_refused_at_its_first_read_and_by_the_check()
 {
@@ -220,7 +221,7 @@ fn a_leaf_that_lost_a_row_while_the_file_was_closed_is_refused_at_its_first_read
             matches!(storage.check_pages(0, bytes.len()), Err(Error::Damaged { .. })),
             "{page}"
         );
-        // A debug build of redb reads all pages at the open.
+        // A debug build of redb reads all pages when it opens the file.
         let read = MemMedium::with_main(medium.main_bytes()).open().and_then(|(storage, _)| {
             model.records.keys().try_for_each(|revision| {
                 assert!(storage.view().get(*revision)?.is_some(), "{page} hides {revision:?}");
@@ -276,7 +277,7 @@ fn with_branches() -> (Vec<u8>, Model) {
     let (medium, mut workload) = filled();
     let (storage, _) = medium.open().expect("a sound file");
     workload.fill(&storage, 3, 60);
-    // The reader keeps redb from freeing what these commits replace.
+    // The open view prevents redb from freeing the pages that these commits replace.
     let view = storage.view();
     storage.commit(&workload.commit(5), Durability::Checkpoint).expect("a sound file");
     // Capture the bytes while the file is open, as a killed process would leave them.
@@ -285,14 +286,15 @@ fn with_branches() -> (Vec<u8>, Model) {
     (bytes, workload.model)
 }
 
-/// Offsets of the pages that begin with this byte: 1 for leaves, 2 for branches. A debug build of redb pads with 0xff.
+/// Returns the offsets of the pages whose type byte is `kind`: 1 for leaves, 2 for branches. A debug build of redb pads
+/// with 0xff.
 fn pages_of(bytes: &[u8], kind: u8) -> impl Iterator<Item = usize> {
     (4096..bytes.len())
         .step_by(4096)
         .filter(move |page| bytes[*page] == kind && matches!(bytes[page + 1], 0 | 0xff))
 }
 
-/// Whether a leaf has records, whose keys are revisions.
+/// Returns whether a leaf belongs to the records table, whose keys are revisions.
 fn has_records(leaf: &[u8], model: &Model) -> bool {
     let count = usize::from(u16::from_le_bytes([leaf[2], leaf[3]]));
     let main = leaf

@@ -768,7 +768,7 @@ fn a_disk_that_fills_up_in_the_middle_says_that_the_handle_is_of_no_more_use() {
 fn only_a_large_commit_is_synced_in_larger_pieces() {
     const PIECE: usize = 64 << 10;
     let medium = MemMedium::default();
-    // With a cache, redb joins pages into writes that are longer than these pieces.
+    // With a cache, redb would merge pages into writes that are longer than `PIECE`.
     let options = Options { unsynced_bytes: PIECE, cache_bytes: 0, ..Options::default() };
     let (storage, _) = medium.open_with(options).unwrap();
     let mut workload = Workload::new(1);

@@ -2,8 +2,8 @@
 //! and writes.
 //!
 //! ```text
-//! read ──> how long it took ──> ReadTimes: is the page cache cold?
-//! write ──> dirty blocks ──sync──> Writeback: in the order of the file, in pieces ──> fdatasync
+//! read ──> latency ──> ReadTimes: estimates whether the page cache is cold
+//! write ──> dirty blocks ──sync──> Writeback: writes small batches in file order ──> fdatasync
 //! ```
 
 mod read_times;
@@ -25,10 +25,10 @@ use read_times::ReadTimes;
 pub(crate) use writeback::EarlySyncs;
 use writeback::Writeback;
 
-/// Maximum number of dirty blocks to track. The kernel writes any others back all at once.
+/// Maximum number of dirty blocks to track. The kernel writes back all untracked blocks at once.
 const DIRTY_BLOCKS_MAX: usize = 1 << 16;
 
-/// Observed behaviour of the store's disk, shared by the database file and its copy.
+/// Observed behaviour of the disk, shared by the database file and the copy that a defragmentation writes.
 #[derive(Debug)]
 pub struct Device {
     pub(crate) reads: ReadTimes,

@@ -1,8 +1,9 @@
 //! Writes dirty blocks back in file order, paced so that the WAL gets a share of the disk.
 //!
 //! redb writes adjacent pages at very different times. With an fsync after every mebibyte, almost every page would be a
-//! separate I/O operation. Instead, pages accumulate in the page cache, where they merge into long runs. They are
-//! written out in small pieces before the fsync (`docs/decisions/0008-copies-and-removals-in-slices.md`).
+//! separate I/O operation. Instead, pages accumulate in the page cache, where they merge into long contiguous runs.
+//! Before the fsync, they are written out in small batches, called pieces
+//! (`docs/decisions/0008-copies-and-removals-in-slices.md`).
 //!
 //! Invariant: this module never makes data durable. Only the fsync that follows does.
 
@@ -22,7 +23,7 @@ const PIECE_BLOCKS_MAX: u32 = 128;
 /// A piece that takes this long indicates that the disk is throttled.
 const THROTTLED_PIECE: Duration = Duration::from_millis(25);
 const THROTTLED_TIME: Duration = Duration::from_secs(30);
-/// A throttled disk gets at most 1,250 operations and 60 MB a second.
+/// Minimum time per run and per block on a throttled disk. This limits writeback to 1,250 IOPS and 60 MB/s.
 const THROTTLED_RUN: Duration = Duration::from_micros(800);
 const THROTTLED_BLOCK: Duration = Duration::from_micros(68);
 /// An unthrottled disk is limited to 400 MB/s, because a WAL fsync also flushes the disk's cache.
@@ -41,7 +42,7 @@ const COLLECTING_MAX: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub(crate) struct EarlySyncs {
     piece_bytes: usize,
-    /// When the file last had less than `piece_bytes` to sync, or a sync was due.
+    /// The last time that the file had fewer than `piece_bytes` unsynced bytes, or that a sync was due.
     clean_at: Mutex<Instant>,
 }
 
@@ -151,7 +152,8 @@ fn pieces(dirty: &BTreeSet<u64>) -> Vec<Piece> {
 /// Whether [`write_range`] works in this directory. That needs ext4 or XFS, because some other file systems accept the
 /// call and do nothing, and a sandbox that allows the call.
 ///
-/// The probe uses the directory. On the store's file, it could consume the report of a failed write.
+/// The probe is run on the directory. If it ran on the database file, it could consume the error of a failed write,
+/// which the kernel reports only once.
 #[cfg(target_os = "linux")]
 pub(super) fn is_supported(directory: &Path) -> bool {
     use std::os::fd::AsRawFd as _;

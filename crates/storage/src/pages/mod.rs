@@ -7,8 +7,8 @@
 //!
 //! This module also syncs written data incrementally. Otherwise a checkpoint or the end of a defragmentation would sync
 //! a lot at once and stall WAL fsyncs. Syncing early is always safe, because the kernel may write back its cache at any
-//! time. Reads never sync, although redb sometimes writes to make room for a read. [`write_behind`] syncs its own data.
-//! On devices with paced writeback, early syncs happen between transactions.
+//! time. Reads never trigger a sync, although redb sometimes writes dirty pages to make room in its cache for a read.
+//! [`write_behind`] syncs its own data. On devices with paced writeback, early syncs happen between transactions.
 
 mod unchanged;
 mod volume;
@@ -65,7 +65,7 @@ thread_local! {
     static SYNC_INTERVAL: Cell<SyncInterval> = const { Cell::new(SyncInterval::Usual) };
 }
 
-/// Runs a write transaction, whose writes are synced in small pieces.
+/// Runs a write transaction, and syncs its writes incrementally.
 pub(crate) fn as_writer<T>(write: impl FnOnce() -> T) -> T {
     IS_WRITER.set(true);
     let written = write();
@@ -88,8 +88,8 @@ pub(crate) struct ChecksummedBackend {
     sums: Arc<RwLock<Vec<AtomicU32>>>,
     unchanged: Arc<UnchangedPages>,
     writes_stopped: Arc<AtomicBool>,
-    /// Set once a sync has failed. The kernel then marks the unwritten pages clean, so the next sync would succeed.
-    /// redb does not remember errors from writes that make room for a read, so this flag does.
+    /// Set once a sync has failed. The kernel then marks the unwritten pages clean, so the next sync would wrongly
+    /// succeed. redb itself does not remember a failure that occurs while it evicts dirty pages during a read.
     sync_failed: Arc<AtomicBool>,
     unsynced: Arc<AtomicUsize>,
     /// [`Options::unsynced_bytes`](crate::Options::unsynced_bytes), unless `inner` syncs by itself.
@@ -150,7 +150,7 @@ impl ChecksummedBackend {
         })
     }
 
-    /// The first block of `bytes`, which were read at `offset`, that does not match its sum.
+    /// Returns the first block in `bytes` that does not match its checksum. `bytes` was read at `offset`.
     fn first_mismatch(&self, offset: u64, bytes: &[u8]) -> Option<u64> {
         let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
         whole_blocks(offset, bytes).find_map(|(block, bytes)| {
@@ -161,7 +161,7 @@ impl ChecksummedBackend {
         })
     }
 
-    /// Stores the sums of written blocks. The sum of a partly written block stays unknown.
+    /// Stores the checksums of written blocks. The checksum of a partly written block remains unknown.
     fn record_checksums(&self, offset: u64, bytes: &[u8]) {
         let sums = self.sums.read().unwrap_or_else(PoisonError::into_inner);
         for (block, bytes) in whole_blocks(offset, bytes) {
@@ -187,7 +187,7 @@ impl ChecksummedBackend {
     }
 }
 
-/// Compares the medium with the known sums. It does not go through redb, whose cache would hide damage.
+/// Verifies the file against the known checksums. It bypasses redb, whose cache would hide damage.
 #[derive(Debug)]
 pub(crate) struct PageChecker {
     /// Weak, so that the file is closed when redb closes it.
@@ -208,7 +208,8 @@ impl PageChecker {
         self.medium()?.sync_data().inspect_err(|_| self.sync_failed.store(true, Ordering::Release))
     }
 
-    /// Reads from the first known block at or after `offset`, and verifies nothing. Returns the range that it has read.
+    /// Fills `buffer` without verification, starting at the first block at or after `offset` that has a known checksum.
+    /// Returns the byte range that was read.
     pub(crate) fn preload(
         &self,
         offset: u64,
@@ -410,7 +411,8 @@ mod tests {
         Options { unsynced_bytes: PIECE, ..Options::default() }
     }
 
-    /// Returns a backend that syncs after every piece and fails sync number `fails`, along with its sync counter.
+    /// Returns a backend and its sync counter. The backend syncs after every `PIECE` bytes, and sync number `fails`
+    /// fails.
     fn counting(fails: usize) -> (ChecksummedBackend, Arc<AtomicUsize>) {
         let syncs = Arc::<AtomicUsize>::default();
         let medium = Counting(InMemoryBackend::new(), Arc::clone(&syncs), fails);

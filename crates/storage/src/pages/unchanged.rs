@@ -1,8 +1,8 @@
-//! redb's own checksums of the pages that have not been written since the open.
+//! redb's checksums of the pages that have not been written since the file was opened.
 //!
-//! redb keeps the checksum of each page in its parent, and never compares it on a read. [`trees`](crate::trees) reads
-//! all parents at an open. With their checksums, even the first read of a page is verified, so a start need not read all
-//! records to find damage. This costs 8 bytes of memory for each block.
+//! redb stores the checksum of each page in the parent page, but never verifies it on a read. [`trees`](crate::trees)
+//! reads all parent pages when the file is opened. With the checksums found there, even the first read of a page is
+//! verified, so startup need not read all records to detect damage. This costs 8 bytes of memory per block.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -51,7 +51,8 @@ impl UnchangedPages {
         }
     }
 
-    /// Checks the page at `block`, if there is one. `bytes` were read from there, and may end before the page does.
+    /// Verifies the page that begins at `block`, if there is one. `bytes` holds data already read from that position,
+    /// and may be shorter than the page.
     pub(super) fn check(
         &self,
         medium: &dyn redb::StorageBackend,

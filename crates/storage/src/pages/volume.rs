@@ -1,7 +1,7 @@
 //! The lowest layer above the file. It buffers writes while the disk is full, and returns free blocks to the volume.
 //!
 //! ```text
-//! write ── no space, or others wait ──> backlog ── drain_backlog, in the same order ──> file
+//! write ── disk full, or backlog not empty ──> backlog ── drain_backlog, in the same order ──> file
 //! read <── the file, overlaid with the backlog
 //! ```
 //! redb rejects all reads and writes after one failed write, so it must never see a full disk.
@@ -22,7 +22,7 @@ use redb::StorageBackend;
 use crate::locks::locks_of;
 use crate::trees::{self, BLOCK};
 
-/// Maximum number of blocks to examine while writes are blocked.
+/// Maximum number of blocks to examine at a time when punching holes. Writes are blocked during that time.
 const SLICE_BLOCKS_MAX: usize = 2048;
 const SLICE_BLOCKS_MIN: usize = 8;
 
@@ -177,8 +177,9 @@ impl VolumeFile {
         taken.saturating_sub(((1 + used) * BLOCK) as u64).min((free * BLOCK) as u64)
     }
 
-    /// Passes runs of free blocks to `punch` until it has freed about `bytes`, or returns `None` for a failure. The
-    /// last blocks are released first, because redb prefers the first ones. No commit may run concurrently.
+    /// Passes runs of free blocks to `punch` until about `bytes` have been freed. `punch` returns the total freed so
+    /// far, or `None` on failure, which ends the call. Blocks at the end of the file are released first, because redb
+    /// prefers to reuse those at the start. No commit may run concurrently.
     pub(crate) fn release_free_blocks(
         &self,
         bytes: u64,
@@ -216,7 +217,7 @@ impl VolumeFile {
         self.file.sync_data()
     }
 
-    /// The number of operations in the backlog, and the bytes of the first one.
+    /// Returns the number of operations in the backlog, and the disk space that the first operation needs.
     pub(crate) fn backlog(&self) -> (usize, u64) {
         let backlog = &self.state().backlog;
         let first = match backlog.front() {

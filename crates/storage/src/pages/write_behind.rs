@@ -61,8 +61,8 @@ impl Batch {
         Ok(())
     }
 
-    /// Writes this batch while the earlier ones are synced. A write needs the CPU and a sync needs the disk, so they
-    /// overlap.
+    /// Writes this batch while the earlier batches are being synced. Writing is CPU-bound and syncing is disk-bound, so
+    /// the two can overlap.
     fn write_while_syncing(&self, file: &dyn StorageBackend) -> io::Result<()> {
         thread::scope(|scope| {
             let syncing = thread::Builder::new()
@@ -137,7 +137,7 @@ impl WriteBehind {
         let work = move || thread_batch.write_while_syncing(&*file);
         match thread::Builder::new().name("behind".to_owned()).spawn(work) {
             Ok(thread) => state.in_flight = Some((batch, thread)),
-            // The system may not be able to start a thread.
+            // If no thread can be spawned, write the batch on this thread.
             Err(_) => batch.write_to(&*self.file)?,
         }
         Ok(())
@@ -152,7 +152,8 @@ impl WriteBehind {
     }
 }
 
-/// Fails if a write was lost: a read would return old data, and the next sync would succeed.
+/// Fails if a deferred write was lost. Otherwise a read would return stale data, and the next sync would wrongly
+/// succeed.
 fn check(state: &State) -> io::Result<()> {
     match &state.failure {
         Some((kind, why)) => Err(io::Error::new(*kind, why.clone())),

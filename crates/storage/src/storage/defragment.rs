@@ -3,15 +3,15 @@
 //!
 //! ```text
 //! begin ──> step, step, ... ──────────────> finish
-//!           newest view, from where the     commits wait: the last step, log synced,
-//!           copy ends; then what was        sync ──> rename + sync of the directory ──> publish
-//!           removed or changed behind it
+//!           copy the next records from      commits are blocked: last step, WAL sync,
+//!           the newest view, and replay     sync ──> rename + directory sync ──> publish
+//!           changes to data already copied
 //! ```
-//! Invariant: after a step, the copy has all records below `from` and all other rows of the step's view. So when `from`
-//! is above the last record, the copy is complete.
+//! Invariant: after a step, the copy contains all records below `from` and all other rows of the view that the step
+//! read. The copy is therefore complete once `from` is above the last record.
 //!
-//! After a crash before the copy's rename, the next open uses the old file and removes the copy. After a crash later, the
-//! file has the state of the last step, as after a checkpoint.
+//! If a crash occurs before the copy is renamed, the next open uses the old file and removes the copy. If it occurs
+//! after the rename, the file holds the state of the last step, as after a checkpoint.
 
 use std::{
     ops::{ControlFlow, Range},
@@ -44,9 +44,10 @@ const SLICE_BYTES: usize = 1 << 20;
 /// With paced writeback, the copy is checkpointed after this many bytes of records. The longer redb's buffer stays
 /// full, the more pages it evicts out of order, until almost every page is a separate I/O operation.
 const CHECKPOINT_BYTES: u64 = 12 << 20;
-/// A checkpoint writes a few bits per page, so the interval also grows with the copy's size divided by this.
+/// Each checkpoint writes a few bits per page of the file, so checkpoints are also at least 1/n of the copy's size
+/// apart.
 const CHECKPOINT_DIVISOR: u64 = 256;
-/// Pages that a copy needs without any rows.
+/// Size of a copy that contains no rows.
 const EMPTY_COPY_BYTES: u64 = 20 * 4096;
 
 /// The disk space for a copy, in bytes.
@@ -76,7 +77,7 @@ pub struct Defragmentation<'s> {
     rows_copied: bool,
     /// Stored bytes of the records that were copied since the last checkpoint.
     buffered_bytes: u64,
-    /// The copy has replaced the file, so it must not be removed.
+    /// Whether the copy has replaced the main file, in which case it must not be removed.
     installed: bool,
     _copy_lock: MutexGuard<'s, ()>,
 }
@@ -96,8 +97,8 @@ const SETTLE_BYTES: usize = 1 << 20;
 const SETTLE_STEPS_MAX: usize = 256;
 
 impl Storage {
-    /// Copies all live rows into a new file without pauses, and replaces this file by it. Before that, the log must have
-    /// a synced HardState, as before a checkpoint: see [`Storage::commit`].
+    /// Copies all live rows into a new file without pausing, and replaces the database file with that copy. As for a
+    /// checkpoint, the WAL must already contain a synced HardState; see [`Storage::commit`].
     ///
     /// # Errors
     /// As [`Defragmentation::step`] and [`Defragmentation::finish`].
@@ -114,7 +115,7 @@ impl Storage {
     pub fn begin_defragment(&self) -> Result<Defragmentation<'_>> {
         let copy_lock = self.copying.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_space_for_copy()?;
-        // The copy has its own guard, so that an error in it does not stop the file.
+        // The copy has a separate guard, so that an error in the copy does not make the main file unusable.
         let guard = Arc::new(ErrorGuard::new(&self.medium.name()));
         let file = OpenFile::create(self.medium.as_ref(), &guard, &self.options);
         if file.as_ref().is_err_and(|error| !matches!(error, Error::InUse { .. })) {
@@ -136,7 +137,8 @@ impl Storage {
         Ok(copy)
     }
 
-    /// Checks that the disk has space for a copy now. If there is too little, this first gives the free pages back.
+    /// Checks that the disk currently has space for a copy. If space is short, this first returns the database's free
+    /// pages to the file system.
     ///
     /// # Errors
     /// As [`Self::begin_defragment`].
@@ -151,7 +153,7 @@ impl Storage {
         self.check_space(0)
     }
 
-    /// Free bytes that the disk needs for a copy.
+    /// Returns the free disk space that a copy needs, in bytes.
     ///
     /// # Errors
     /// [`Error::Io`] if the operating system returns an error.
@@ -196,12 +198,12 @@ fn mark_usable(error: Error) -> Error {
 }
 
 impl Defragmentation<'_> {
-    /// Copies about `budget` bytes of records. Returns false if less than half of that was left. Then the caller can
-    /// call [`finish`](Self::finish).
+    /// Copies about `budget` bytes of records. Returns false if no more than half of the budget remained to be copied.
+    /// The caller can then call [`finish`](Self::finish).
     ///
     /// # Errors
-    /// [`Error::NoSpace`] with `usable` if the copy does not fit, and any other error in the copy. The file itself
-    /// still works. A failed read of the file returns the errors of [`View::get`].
+    /// [`Error::NoSpace`] with `usable` set if the copy does not fit, or any other error from writing the copy. The
+    /// main file remains usable in these cases. If reading the main file fails, returns the errors of [`View::get`].
     pub fn step(&mut self, budget: usize) -> Result<bool> {
         let (view, journal) = self.begin_step()?;
         let slice = RecordBatch::read(&view, self.from, budget)?;
@@ -267,7 +269,7 @@ impl Defragmentation<'_> {
     /// not change during the call. If `sync_log` returns false, the copy is abandoned.
     ///
     /// # Errors
-    /// Same as [`step`](Self::step). An error after the rename stops the handle.
+    /// Same as [`step`](Self::step). After an error that follows the rename, the database handle rejects all writes.
     pub fn finish(mut self, sync_log: impl FnOnce() -> bool) -> Result<RetiredFile> {
         self.converge()?;
         let storage = self.storage;
@@ -289,7 +291,7 @@ impl Defragmentation<'_> {
         if self.state.pages.overdue_bytes(self.state.all_row_bytes()) > 0 {
             self.state.pages = PageCount::new(self.file.count_pages()?, self.state.all_row_bytes());
         }
-        // After an error here, the system frees the old file all at once.
+        // If this fails, the operating system frees the old file all at once instead of gradually.
         let replaced = storage.medium.keep_main_open().unwrap_or_default();
         let readers = writer.file.liveness_handle();
         hit(Failpoint::DefragBeforeRename);
@@ -335,7 +337,7 @@ impl Defragmentation<'_> {
         self.storage.publish(writer)
     }
 
-    /// Updates the copy to `view`, and adds `slice`, which has the next records of that view.
+    /// Brings the copy up to date with `view`, and appends `slice`, which holds the next records of that view.
     fn copy(
         &mut self,
         view: &View,
@@ -395,7 +397,7 @@ impl RecordBatch {
     fn read(view: &View, from: Revision, limit: usize) -> Result<Self> {
         let mut slice = Self::default();
         let end = Revision { main: i64::MAX, sub: i64::MAX };
-        // `finish` compares the number of records.
+        // `finish` detects missed records by comparing the record counts.
         view.scan_with(GapCheck::ByCount, from, end, &mut |revision, record| {
             let start = slice.bytes.len();
             slice.bytes.extend_from_slice(record.bytes);

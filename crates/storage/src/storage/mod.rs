@@ -38,7 +38,8 @@ use defragment::Journal;
 pub use save_index::{IndexStatus, IndexWriter};
 pub use space::{COMMIT_BYTES, record_bytes};
 
-/// Bytes in use in an empty store. This is etcd's figure, so that a quota of a few pages works as it does there.
+/// Bytes reported as in use by an empty database. This is etcd's figure, so that a quota of a few pages behaves as in
+/// etcd.
 const EMPTY_BYTES: u64 = 5 * 4096;
 /// Size of one read in [`Storage::preload`]. A WAL fsync may queue behind such a read, for 2 ms at 125 MB/s.
 const PRELOAD_BYTES: usize = 256 << 10;
@@ -66,8 +67,8 @@ pub(crate) struct Writer {
     format: u32,
     /// The highest revision that this handle has written or found.
     last: Option<Revision>,
-    /// An upper bound for the bytes of buffered commits since the last checkpoint, or 0 if there were none. Dropping
-    /// the handle must not make them durable.
+    /// An upper bound on the bytes of buffered commits since the last checkpoint, or 0 if there were none. Dropping the
+    /// handle must not make those commits durable.
     pub(crate) buffered_bytes: u64,
     /// The index that the file must reach before it may be marked as cleanly closed; see [`Options::has_log`].
     complete_at: u64,
@@ -255,10 +256,10 @@ impl Storage {
         if is_large { SyncInterval::Long } else { SyncInterval::Usual }
     }
 
-    /// Removes compacted records in a separate buffered commit at the same index. The revisions are in ascending order.
-    /// Records that do not exist are skipped.
+    /// Removes compacted records in a separate buffered commit at the current applied index. `revisions` should be in
+    /// ascending order. Records that do not exist are skipped.
     ///
-    /// Their pages can be used again after the second checkpoint. Until then, the file grows by the pages that removals
+    /// The freed pages can be reused after two more checkpoints. Until then, the file grows by the pages that removals
     /// rewrite.
     ///
     /// # Errors
@@ -269,7 +270,7 @@ impl Storage {
         self.commit(&commit, Durability::Buffered)
     }
 
-    /// Checks that the file can still be written. An error in a copy of it does not matter.
+    /// Checks that the database file can still be written. Errors in a defragmentation's copy do not affect the result.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -277,7 +278,8 @@ impl Storage {
         self.view().guard().check()
     }
 
-    /// Whether a full volume has stopped this handle. The file can then be opened again at its last checkpoint.
+    /// Returns whether this handle has become unusable because the volume was full. The file can then be reopened at
+    /// its last checkpoint.
     pub fn has_run_out_of_space(&self) -> bool {
         self.view().guard().out_of_space.get().is_some()
     }
@@ -287,7 +289,8 @@ impl Storage {
         self.view().guard().damage.get().cloned()
     }
 
-    /// Reads about `bytes` of the file from `offset` on, and compares the pages with their checksums. Commits wait for this.
+    /// Reads about `bytes` of the file starting at `offset`, and verifies the pages against their checksums. Commits
+    /// are blocked during the call.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
@@ -318,21 +321,21 @@ impl Storage {
         bytes
     }
 
-    /// Whether the file is on a real disk, where it takes time to free a file.
+    /// Returns whether the file is on a real disk, where freeing a file's space takes time.
     pub fn has_device(&self) -> bool {
         self.medium.device().is_some()
     }
 
-    /// Call this after appending to the WAL. Database syncs then leave disk bandwidth for the WAL, unless they are
-    /// urgent.
+    /// Call this after appending to the WAL. Database syncs then leave disk bandwidth for the WAL, unless `is_urgent`
+    /// is set.
     pub fn note_logged(&self, is_urgent: bool) {
         if let Some(writeback) = self.medium.device().and_then(|device| device.writeback.as_ref()) {
             writeback.note_logged(is_urgent);
         }
     }
 
-    /// Counts the bytes of the pages of all tables, for [`sizes`](Self::sizes). None unless the last commit is a
-    /// checkpoint. This reads about a fortieth of the file, and commits wait for it.
+    /// Counts the bytes in the pages of all tables, for [`sizes`](Self::sizes). Returns `None` unless the last commit
+    /// was a checkpoint. This reads about a fortieth of the file, and blocks commits meanwhile.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
@@ -410,8 +413,8 @@ impl Storage {
         self.space().available
     }
 
-    /// Whether there is space for this many more bytes and for `margin`. If there may be too little, this first looks
-    /// for free pages.
+    /// Returns whether there is space for `bytes` more bytes in addition to `margin`. If space may be short, this first
+    /// searches the file for free pages.
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
@@ -430,8 +433,8 @@ impl Storage {
         Ok(spare.unwrap_or_default())
     }
 
-    /// Frees space for the next WAL segment if the volume is short and the store can spare it. Returns whether any was
-    /// freed.
+    /// Frees space for the next WAL segment if the volume is low on space and the database can spare some. Returns
+    /// whether any space was freed.
     ///
     /// # Errors
     /// Same as [`commit`](Self::commit).

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! begin ──> add, add, ... ──> finish ──> remove_stale, ... ──> checkpoint
-//!           the old index still counts   the rows of the old one
+//!           the old index is still valid  removes the old index's rows
 //! ```
 //! Each step is a commit at the same applied index. After a crash, the file has the old index or the new one. A
 //! defragmentation does not copy the index.
@@ -27,7 +27,7 @@ const STALE_ROWS: usize = 16;
 /// The state of the saved index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexStatus {
-    /// How much has changed since the index was saved, in bytes of records. None without an index.
+    /// How much has changed since the index was saved, in bytes of records. `None` if there is no saved index.
     pub changed_bytes: Option<u64>,
     /// Total size of the rows in the index table, including stale rows.
     pub bytes: u64,
@@ -57,8 +57,8 @@ impl Storage {
         Ok(Some(IndexView { table: IndexTable::open(&writer.file)?, view, index }))
     }
 
-    /// Verifies all index rows, including stale ones. Corruption stops this handle. A new handle can then
-    /// [`defragment`](Self::defragment) the file, which drops the index.
+    /// Verifies all index rows, including stale ones. If a row is corrupt, this handle becomes unusable. A new handle
+    /// can then [`defragment`](Self::defragment) the file, which drops the index.
     ///
     /// # Errors
     /// [`Error::Damaged`], [`Error::Io`].
@@ -126,7 +126,7 @@ impl IndexWriter<'_> {
         })
     }
 
-    /// Gives up the saved index and the new one.
+    /// Discards both the saved index and the index being written.
     ///
     /// # Errors
     /// As [`Storage::commit`].
@@ -153,8 +153,8 @@ impl IndexWriter<'_> {
         Ok(has_stale)
     }
 
-    /// Makes the changes durable. `sync_log` is as for [`Defragmentation::finish`](super::Defragmentation::finish). If it
-    /// returns false, nothing is written.
+    /// Makes the changes durable. `sync_log` has the same contract as in
+    /// [`Defragmentation::finish`](super::Defragmentation::finish). If `sync_log` returns false, nothing is written.
     ///
     /// # Errors
     /// As [`Storage::commit`].

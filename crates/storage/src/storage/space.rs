@@ -1,17 +1,17 @@
 //! Finds space for a commit, before redb writes anything.
 //!
-//! The store controls two kinds of spare space: its free pages and the margin file, which reserves disk space. How it
-//! treats them depends on the volume:
+//! The database controls two kinds of spare space: its free pages, and the margin file, which reserves disk space.
+//! Their treatment depends on the state of the volume:
 //!
 //! | volume | margin file | free pages |
 //! | --- | --- | --- |
 //! | has plenty of space | full size | kept |
-//! | is low on space | halved; the WAL can use the rest | become holes, since large records cannot use single pages |
+//! | is low on space | halved, to free space for the WAL | become holes, as large records cannot use scattered pages |
 //! | was filled by another program | kept | kept |
 //!
 //! redb chooses which pages to write, and may choose a hole. If the volume has no free block for that page,
-//! `pages/volume` buffers the write. The store then frees as many of its own blocks as the write needs, and retries the
-//! write immediately.
+//! `pages/volume` buffers the write. The database then releases as many blocks from the margin file or its free pages
+//! as the write needs, and retries the write immediately.
 
 use std::sync::Arc;
 
@@ -27,10 +27,10 @@ use crate::{
 
 /// Commits that add data leave this many bytes free, so that removals, checkpoints and the log still have space.
 const MARGIN_BYTES: u64 = 32 << 20;
-/// A copy of the file leaves this many bytes free, for two more WAL segments and for further commits.
+/// A defragmentation must leave this many bytes free, for two more WAL segments and for further commits.
 const FREE_AFTER_COPY_BYTES: u64 = 192 << 20;
-/// On a small medium, the margin is the medium's size divided by this. The next WAL segment needs the same amount
-/// there.
+/// On a small medium, the margin is 1/n of the medium's size. On such a medium, the next WAL segment needs the same
+/// amount of space.
 const MARGIN_DIVISOR: u64 = 8;
 /// Like `MARGIN_DIVISOR`, for the space left free after a copy.
 const FREE_AFTER_COPY_DIVISOR: u64 = 16;
@@ -46,7 +46,8 @@ const BRANCH_DIVISOR: u64 = 32;
 /// Bytes of the checksum and the flags of a record.
 const STORED_HEAD_BYTES: usize = 5;
 
-/// Without holes, free pages count only in runs of this length, which any record can use.
+/// If the file system does not support holes, free pages count as available only in contiguous runs of this length,
+/// which any record can use.
 const RUN_PAGES: usize = 16;
 
 /// A volume counts as full if less than 1/n of the margin is free.
@@ -58,7 +59,7 @@ const RETRIES_MAX: u64 = 16;
 /// The writer's view of the disk space situation.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceState {
-    /// Another program has filled the volume, and there has not been plenty of space since.
+    /// Set when another program fills the volume, and cleared when there is plenty of space again.
     is_contested: bool,
     has_holes: bool,
     /// The last size to which the margin file could not be grown. Some file systems cannot reserve space.
@@ -130,7 +131,7 @@ pub(crate) fn spare_bytes(
         return Ok(None);
     }
     let space = storage.space();
-    // A checkpoint writes some bits for every page.
+    // A checkpoint also writes redb's allocator state, which takes a few bits per page.
     let allocator = if durability == Durability::Checkpoint { space.used / 4096 } else { 0 };
     let need = margin.bytes(&space) + unwritten + allocator;
     let mut pages = if is_short { manager.free_pages(1)? } else { 0 };
@@ -145,7 +146,7 @@ pub(crate) fn spare_bytes(
     Ok(space.available.saturating_add(pages).checked_sub(need))
 }
 
-/// Moves blocks between the store and its volume.
+/// Moves disk blocks between the database's files and the free space of the volume.
 pub(super) struct SpaceManager<'s> {
     pub(super) storage: &'s Storage,
     pub(super) writer: &'s mut Writer,
@@ -202,14 +203,15 @@ impl SpaceManager<'_> {
         }
     }
 
-    /// Returns the bytes of free pages kept to make up for blocks that the margin file has lost.
+    /// Returns how many bytes of free pages to retain, to compensate for a margin file that is too small.
     fn pages_for_margin(&self) -> u64 {
         let Storage { options, medium, .. } = self.storage;
         let half = Margin::Data.bytes(&self.storage.space()) / 2;
         if options.survives_full_disk { half.saturating_sub(medium.reserved()) } else { 0 }
     }
 
-    /// Writes the backlog, freeing the store's blocks as needed. Returns whether all of it was written.
+    /// Writes the backlog, releasing blocks from the margin file or from free pages as needed. Returns whether the
+    /// whole backlog was written.
     pub(super) fn drain_backlog(&mut self) -> Result<bool> {
         let file = self.file()?;
         let medium = &self.storage.medium;
@@ -259,8 +261,8 @@ impl SpaceManager<'_> {
         Ok(has_enough)
     }
 
-    /// Frees pages for a copy that needs `needed` bytes, of which `shortfall` are missing. On a full volume, pages are
-    /// freed only if the copy then fits.
+    /// Releases free pages for a defragmentation that needs `needed` bytes and is `shortfall` bytes short. On a full
+    /// volume, pages are released only if the copy then fits.
     pub(super) fn release_for_copy(&mut self, needed: u64, shortfall: u64) -> Result<()> {
         self.make_space(needed, Margin::Data)?;
         let kept = self.pages_for_margin();
@@ -315,8 +317,9 @@ fn write_behind_bytes(storage: &Storage, writer: &Writer) -> u64 {
     if write_behind { all.min(2 * unsynced_bytes as u64) } else { 0 }
 }
 
-/// Returns the space that a copy of `bytes` must leave free, because writes would fail if the disk filled up even
-/// briefly. A small copy may use most of the margin: it finishes quickly, and it is how a full volume regains space.
+/// Returns the space that a copy of size `bytes` must leave free, because writes would fail if the disk filled up even
+/// briefly. A small copy may use most of the margin, because it finishes quickly and defragmentation is the way to
+/// regain space on a full volume.
 pub(crate) fn free_after_copy(space: &DiskSpace, bytes: u64) -> u64 {
     let most = FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_DIVISOR);
     most.min(bytes + Margin::Deletions.bytes(space))

@@ -1,4 +1,4 @@
-//! When a copy replaces the file, and what it contains.
+//! Tests when a defragmentation's copy replaces the database file, and what the copy contains.
 
 use etched_mvcc::Record;
 

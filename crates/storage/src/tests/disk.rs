@@ -114,7 +114,7 @@ pub(super) struct Directory {
     pub(super) copy: Option<File>,
     /// The reported free space, which writes do not change. `None` means the whole volume.
     pub(super) available: Option<u64>,
-    /// Whether the volume supports holes. With `None`, the file takes no space.
+    /// Whether the volume supports holes. With `None`, the file is reported as using no disk space.
     pub(super) holes: Option<bool>,
     pub(super) reserved: u64,
     /// Every size requested for the margin file.

@@ -5,7 +5,7 @@ use std::io::ErrorKind::StorageFull;
 use super::disk::{Disk, MIB, adding, checkpoint, mains, removing};
 use crate::{Commit, Margin, Medium, Options, Storage};
 
-/// A store with a margin of 8 MiB, and a little more than this many MiB of free pages.
+/// Returns a database with a margin of 8 MiB and slightly more than `mib` MiB of free pages.
 pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
     let disk = Disk::default();
     let count = 64 * mib + 8;
@@ -21,7 +21,8 @@ pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
     (disk, storage)
 }
 
-/// Returns the MiB allocated to the database and margin files after running `work` on a volume with this many MiB.
+/// Runs `work` on a volume with `available` MiB free. Returns its result, and the MiB then allocated to the database
+/// file and to the margin file.
 fn owned_after<T>(
     disk: &Disk,
     available: u64,

@@ -22,7 +22,7 @@ fn allocator(disk: &Disk) -> u64 {
     taken(disk) / PAGE
 }
 
-/// Bytes of the known free pages, in runs of this length.
+/// Returns the size of the known free pages in bytes, counted in runs of `run` pages.
 fn free(disk: &Disk, storage: &Storage, run: usize) -> u64 {
     storage.writer().file.pages.medium().unwrap().free_bytes(taken(disk), run)
 }
@@ -202,7 +202,8 @@ fn the_last_block_of_the_margin_does_not_keep_free_pages_from_a_waiting_write() 
 
 #[test]
 fn the_log_gets_free_pages_only_if_they_suffice_and_not_more_than_it_can_use() {
-    // MiB of free pages before and after. The margin is 2 MiB, and a WAL segment is 5 MiB.
+    // Each case gives the MiB of free pages before, whether holes are supported, and the MiB after. The margin is 2
+    // MiB, and a WAL segment is 5 MiB.
     for (before, holes, after) in [(5, true, 5), (6, false, 6), (10, true, 3)] {
         let (disk, storage) = emptied(before, holes);
         disk.get().total = Some(16 * MIB);
@@ -231,7 +232,7 @@ fn a_copy_gets_free_pages_only_if_it_lacks_space_and_they_are_enough() {
 
 #[test]
 fn a_copy_needs_space_for_its_buffer_and_for_the_writes_during_it() {
-    // An empty copy has 20 pages, and the count may be wrong by an eighth.
+    // An empty copy has 20 pages, and the estimate allows for an error of one eighth.
     let copy = 20 * PAGE;
     for (total, left) in [(64 * MIB, 2 * MIB + copy), (2 * MIB, MIB / 8)] {
         let disk = Disk::default();

@@ -28,7 +28,7 @@ fn with_rows(rows: &[(usize, usize)]) -> (Disk, Storage) {
     (disk, storage)
 }
 
-/// Returns the number of pages that a removal rewrites elsewhere.
+/// Returns the number of pages that a removal writes to new locations.
 fn moved((disk, storage): &(Disk, Storage), removed: impl IntoIterator<Item = i64>) -> usize {
     let before = pages_of(&disk.file(), false);
     checkpoint(storage, removing(removed));
@@ -66,7 +66,7 @@ fn the_leaves_between_far_removals_are_not_read() {
         storage.commit(&removing(removed), Durability::Buffered).unwrap();
         disk.file().get().reads
     };
-    // In descending order, each record is looked up. Sixteen rows fill four pages.
+    // In descending order, each record is looked up separately. Sixteen rows fill four pages.
     assert_eq!(reads([5, 22]), reads([22, 5]));
     assert!(reads([5, 21]) > reads([5, 22]));
 }
@@ -83,7 +83,7 @@ fn a_missing_record_costs_no_walk() {
     assert!(reads[0] <= reads[1] + 1, "{reads:?}");
 }
 
-/// The early formats have multi-page rows. Taking a sample requires 128 leaves.
+/// Older formats have multi-page rows. The page count needs 128 leaves before it samples one.
 #[test]
 fn a_copy_is_expected_to_save_space_only_for_a_row_of_several_pages() {
     for (leaves, bytes, saved) in [(128, 3000, 0), (127, 4200, 0), (128, 4200, 1920)] {

@@ -1,4 +1,4 @@
-//! Tests pages that change while they are being checked. A race must neither be reported as damage nor hide any.
+//! Tests pages that change while they are being checked. A race must not be reported as damage, nor hide real damage.
 
 use std::io;
 use std::sync::{Arc, Mutex, mpsc};

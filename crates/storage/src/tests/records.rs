@@ -179,7 +179,7 @@ fn a_thread_takes_over_the_records_of_a_slow_one() {
     let (_, storage) = filled(0, 0);
     let records = (0..64).map(|nth| (at(3000 * nth), record(1))).collect();
     checkpoint(&storage, Commit { records, ..Commit::default() });
-    // The slow thread stays at its first record until the other one has read 60.
+    // The slow thread blocks at its first record until the other thread has read 60 records.
     let both = &std::sync::Barrier::new(2);
     let mut counts = [0; 2];
     let [of_slow, of_quick] = &mut counts;

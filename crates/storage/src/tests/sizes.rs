@@ -41,7 +41,7 @@ fn a_removal_takes_away_exactly_the_bytes_and_parts_that_were_added() {
 fn a_count_finds_the_pages_in_use_and_those_that_a_copy_would_save() {
     let (_, storage) = filled(4 * 130, 990);
     assert_eq!(storage.uncounted_bytes(), 4 * 130 * 1015);
-    // In this order, the leaves are not packed.
+    // Removing in descending order prevents the leaves from being repacked.
     storage.commit(&removing((0..130).rev().map(|leaf| 4 * leaf)), Durability::Buffered).unwrap();
     assert_eq!(storage.count_pages().unwrap(), None);
     checkpoint(&storage, Commit::default());

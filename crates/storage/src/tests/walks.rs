@@ -1,4 +1,4 @@
-//! How many pages the walks through a large file read.
+//! Tests how many pages the B-tree walks read in a large file.
 
 use super::disk::filled;
 use crate::trees;

@@ -48,7 +48,7 @@ pub struct Disk {
     locked: Vec<bool>,
 }
 
-/// A disk in memory. Clones are the same disk.
+/// An in-memory disk. Clones share the same contents.
 #[derive(Debug, Clone, Default)]
 pub struct MemMedium(Arc<Mutex<Disk>>);
 
@@ -214,7 +214,7 @@ impl StorageBackend for MemFile {
         _: std::ops::Bound<u64>,
         end: std::ops::Bound<u64>,
     ) -> std::result::Result<bool, redb::BackendError> {
-        // Only whole-storage locks, as the trait allows.
+        // Support only locks on the whole file, which the trait permits.
         if end != std::ops::Bound::Unbounded {
             return Err(redb::BackendError::Unsupported);
         }

@@ -1,4 +1,4 @@
-//! Tests a store on a volume that fills up, its page count, and failures that must not stop it.
+//! Tests a database on a volume that fills up, its page count, and failures after which it must remain usable.
 
 use std::collections::VecDeque;
 
@@ -93,7 +93,7 @@ fn free_pages_stay_in_the_file_while_another_program_takes_all_free_space() {
     }
 }
 
-/// Holes are made after each step, also while commits are buffered, wait for space, or have readers.
+/// Holes are punched after each step, even while commits are buffered, writes are waiting for space, or views are open.
 #[test]
 fn neither_holes_nor_writes_without_space_cost_a_checkpoint_or_a_reader_any_row() {
     let mut backlogs = 0;
@@ -174,7 +174,8 @@ fn the_bytes_in_use_are_right_within_a_tenth_while_records_change_their_size() {
 
 #[test]
 fn the_size_of_a_copy_is_known_before_it_is_made() {
-    // Pages that a copy cannot fill better, and pages that single removals have left half empty.
+    // The first case has pages that defragmentation cannot pack more densely. The second has pages that individual
+    // removals have left half empty.
     for (length, removals) in [(2200, 0), (1900, 40)] {
         let records = noise(std::iter::repeat_n(length, 2000));
         let (_, storage) = holding(&records);
