@@ -1,7 +1,7 @@
 //! Rejects invalid requests before they are proposed. All checks are pure functions of the request.
 //!
-//! Apply does not repeat these checks: it accepts each entry of the log, as etcd does. The order of the checks is
-//! etcd's, because it decides which error a request with two mistakes gets.
+//! Apply does not repeat these checks. Like etcd, it accepts every entry in the log. The checks run in the same order
+//! as in etcd, because the order determines which error is returned for a request with several mistakes.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ pub fn range(request: &RangeRequest) -> Result<(), Error> {
 /// Checks a RangeStream request.
 ///
 /// # Errors
-/// Those of [`range`], [`Error::StreamSorted`], [`Error::StreamFiltered`].
+/// The errors of [`range`], plus [`Error::StreamSorted`] and [`Error::StreamFiltered`].
 pub fn range_stream(request: &RangeRequest) -> Result<(), Error> {
     range(request)?;
     if !is_default_order(request) {
@@ -61,14 +61,14 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
 
 /// Checks a Txn request and its nested transactions.
 ///
-/// `max_ops` is the limit for the longest of the lists compare, success and failure. A nested transaction gets the
-/// rest.
+/// `max_ops` limits the length of the longest of the `compare`, `success` and `failure` lists. The limit for a nested
+/// transaction is `max_ops` minus that length.
 ///
 /// # Errors
-/// [`Error::TooManyOperations`], [`Error::EmptyKey`], those of each operation, [`Error::KeyNotFound`] for an empty
-/// operation, [`Error::DuplicateKey`]. One error is not etcd's: [`Error::KeyNotFound`] for a put that keeps the value
-/// or lease of a key deleted before it in the same transaction. etcd would crash on it (see [`Error::KeptKeyDeleted`]).
-/// An etcd whose store lacks the key gives the same response.
+/// [`Error::TooManyOperations`], [`Error::EmptyKey`], the errors of each operation, [`Error::KeyNotFound`] for an empty
+/// operation, and [`Error::DuplicateKey`]. One check has no counterpart in etcd: [`Error::KeyNotFound`] for a put with
+/// `ignore_value` or `ignore_lease` whose key is deleted earlier in the same transaction. etcd would crash on such a
+/// transaction (see [`Error::KeptKeyDeleted`]), but returns this same error if the key does not exist at all.
 pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     check_structure(request, max_ops)?;
     check_duplicate_keys(&request.success)?;
@@ -85,7 +85,7 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
 
 /// Whether a read-only transaction may skip the linearizable read: it contains ranges, and all are serializable.
 ///
-/// A compare has no serializable flag. etcd treats a transaction without operations as serializable, so there a check
+/// A compare has no serializable flag. etcd treats a transaction without operations as serializable, so in etcd a check
 /// such as "do I still hold the lock?" can return a stale result.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let has_ranges = !request.success.is_empty() || !request.failure.is_empty();

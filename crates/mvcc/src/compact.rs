@@ -21,17 +21,17 @@ pub struct CompactState {
 pub struct Sweep {
     /// Revisions that are no longer readable. A key's older revisions come first, even across steps.
     ///
-    /// They may be deleted from the database file in any number of commits, but each key's revisions must go oldest
-    /// first. The caller may sort the revisions of one or more steps, provided that all earlier steps are fully deleted
-    /// first. A restart then sees the same keys at any point of the deletion. Otherwise a tombstone could be deleted
-    /// before the values that it hides.
+    /// They may be deleted from the database file in any number of commits, but each key's revisions must be deleted
+    /// oldest first. Otherwise a tombstone could be deleted before the values that it hides. The caller may sort the
+    /// revisions of one or more steps, provided that the revisions of all earlier steps are deleted first. A restart at
+    /// any point during the deletion then sees the same keys.
     pub dropped: Vec<Revision>,
     /// Set when the compaction at this revision is complete. Write it to `finishedCompactRev` in the commit that
     /// deletes the last dropped revisions, or later.
     pub finished: Option<i64>,
 }
 
-/// The writer's side of compaction.
+/// The compaction state and logic used by the writer.
 #[derive(Debug)]
 pub(crate) struct Compaction {
     core: Arc<Core>,

@@ -31,8 +31,8 @@ pub(crate) enum Threads {
     Two,
 }
 
-/// Whether the compare is true for every key of its range. If there is no such key, the compare sees a key with all
-/// fields 0.
+/// Returns whether the compare is true for every key in its range. If the range is empty, the compare is evaluated
+/// against a key whose fields are all 0.
 ///
 /// A compare of the value is always false for a key that does not exist. Otherwise a missing key would equal an empty
 /// value.
@@ -94,7 +94,7 @@ fn evaluate_records(
     })
 }
 
-/// Takes batches until none is left. Drops the remaining ones if the compare is false or a read fails.
+/// Evaluates batches until none is left. Discards the remaining batches if the compare is false or a read fails.
 fn evaluate_batches(
     core: &Core,
     batches: &Mutex<Chunks<'_, Revision>>,

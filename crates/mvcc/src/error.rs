@@ -1,7 +1,7 @@
 //! The errors of calls on the store.
 //!
-//! When the store refuses a request, the client gets the text and the code of `etched_apply::error::Error`, not the
-//! text here.
+//! When the store rejects a request, the client receives the message and status code of `etched_apply::error::Error`,
+//! not the message defined here.
 
 use crate::record::RecordsError;
 
@@ -19,7 +19,7 @@ pub enum Error {
     /// `ignore_value` or `ignore_lease` is set for a key that does not exist, or an operation is empty.
     #[error("etcdserver: key not found")]
     KeyNotFound,
-    /// The put names a lease that does not exist.
+    /// The put refers to a lease that does not exist.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
     /// Validation: a request or a compare has no key.
@@ -46,22 +46,22 @@ pub enum Error {
     /// Validation: a RangeStream request filters by create or mod revision.
     #[error("RangeStream does not support revision filters")]
     StreamFiltered,
-    /// An operation of the chosen branch has no content. etcd's API refuses this and its apply panics on it, so no
-    /// running cluster has such an entry. Here the whole transaction is refused.
+    /// An operation in the chosen branch is empty. etcd's API rejects such a request and etcd's apply code panics on
+    /// it, so no running cluster has such a log entry. etched rejects the whole transaction.
     #[error("etcdserver: empty operation in txn")]
     EmptyOperation,
-    /// The chosen branch sorts by a target that does not exist. As with [`Error::EmptyOperation`], etcd's API refuses
-    /// this and its apply panics on it.
+    /// The chosen branch sorts by an unknown target. As with [`Error::EmptyOperation`], etcd's API rejects such a
+    /// request and etcd's apply code panics on it.
     #[error("etcdserver: unknown sort target in txn")]
     UnknownSortTarget,
-    /// The chosen branch deletes a key and then puts it with `ignore_value` or `ignore_lease`. etcd accepts this,
-    /// because its check for duplicate keys ignores a deletion whose range end is one zero byte. Then apply panics,
-    /// also at each restart. [`check::txn`](crate::check::txn) refuses to propose this, and apply refuses the whole
-    /// transaction.
+    /// The chosen branch deletes a key and then puts it with `ignore_value` or `ignore_lease`. etcd accepts such a
+    /// request, because its duplicate key check ignores a deletion whose range end is a single zero byte. etcd then
+    /// panics when it applies the entry, and again at every restart. In etched, [`check::txn`](crate::check::txn)
+    /// prevents the request from being proposed, and apply rejects the whole transaction.
     #[error("etcdserver: txn deletes a key whose value or lease it then keeps")]
     KeptKeyDeleted,
-    /// Records cannot be read from the store's file. If a write meets this error, the process must stop, because a
-    /// committed entry cannot be applied.
+    /// Records cannot be read from the database file. If a write fails with this error, the process must stop, because
+    /// a committed entry cannot be applied.
     #[error(transparent)]
     Records(#[from] RecordsError),
 }

@@ -1,11 +1,11 @@
 //! HashKV: the same hash as etcd's for the same data.
 //!
 //! ```text
-//! "key", then for each record up to the revision: its 17 or 18 bytes of name, its bytes
+//! "key", then for each record up to the revision: its bucket key (17 or 18 bytes), then its contents
 //! ```
-//! etcd hashes the records in its database, from which a compaction removes old ones after some time. etched leaves out
-//! each record that the compaction made unreadable, removed or not. So its hash is that of an etcd whose compaction is
-//! complete.
+//! etcd hashes the records in its database, from which a compaction removes old records gradually. etched skips every
+//! record that the compaction has made unreadable, whether or not the record has been removed yet. The hash therefore
+//! equals that of an etcd whose compaction has completed.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -47,10 +47,10 @@ pub struct HashJob {
 }
 
 impl HashJob {
-    /// Computes the hash of all records up to the compact revision, and keeps it for HashKV.
+    /// Computes the hash of all records up to the compact revision, and stores it for HashKV.
     ///
-    /// None if the previous compaction was not complete, because etcd keeps no hash then. Also None if `should_continue`
-    /// returns false; it is called from time to time.
+    /// Returns `None` if the previous compaction was incomplete, because etcd stores no hash in that case. Also returns
+    /// `None` if `should_continue`, which is called periodically, returns false.
     ///
     /// # Errors
     /// [`Error::Records`].
@@ -97,8 +97,9 @@ struct RetainedRevisions {
 }
 
 impl RetainedRevisions {
-    /// Finds the records at or below `compact_revision` that are still the newest of their keys at `revision`. If
-    /// nothing at all is kept there, etcd filters nothing, and all records that the last compaction left are hashed.
+    /// Finds the records at or below `compact_revision` that are still the newest record of their key at `revision`. If
+    /// no key at all is retained at `revision`, etcd applies no filter, so all records that survived the last
+    /// compaction are hashed.
     fn new(tree: &Tree, revision: i64, compact_revision: i64, keep: Keep) -> Self {
         let mut live = false;
         tree.visit(KeyRange::ALL, revision, |key, entry| {

@@ -28,10 +28,11 @@ impl IndexEncoder {
         Self { core, through, next: Some(Default::default()) }
     }
 
-    /// The next block, or None after the last one. It has at most `bytes_max` bytes, unless it has only one change.
+    /// Returns the next block, or `None` after the last block. A block has at most `bytes_max` bytes, unless it
+    /// contains only one change.
     ///
     /// # Errors
-    /// [`Error::Records`]: the leases are read from storage.
+    /// [`Error::Records`] if reading the lease ids from storage fails.
     pub fn next_block(&mut self, bytes_max: usize) -> Result<Option<Vec<u8>>, Error> {
         let Some((key, from)) = self.next.take() else { return Ok(None) };
         let tree = self.core.shared.read().tree.clone();

@@ -26,7 +26,7 @@ pub(crate) fn leases(core: &Core, entries: impl Iterator<Item = Entry>) -> Resul
     Ok(leases)
 }
 
-/// Returns a `Kv` with only the lease set. Its encoding is the suffix of the key's encoding.
+/// Returns a `Kv` with only the lease set. Appending its encoding to an encoded `KeyValue` adds the `lease` field.
 pub(crate) fn lease_field(lease: i64) -> Kv<'static> {
     Kv { lease, ..Kv::default() }
 }

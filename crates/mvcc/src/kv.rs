@@ -112,7 +112,7 @@ impl<'r> RawRecord<'r> {
         if kv.mod_revision != main {
             return wrong(&format!("says it is of revision {}", kv.mod_revision));
         }
-        // The version counts changes, so it is not above the number of revisions either.
+        // The version counts changes, so it is subject to the same upper limit as revisions.
         if !(1..=main).contains(&kv.create_revision) || kv.version > Revision::MAIN_MAX {
             let created = kv.create_revision;
             let version = kv.version;

@@ -32,7 +32,7 @@ use crate::shared::{Core, resolve};
 
 /// Size of a block in bytes.
 const BLOCK_BYTES: usize = limit(256 << 10, 7);
-/// A window with `keys_only` and leases ends after this many bytes, because the lookup of its leases needs memory too.
+/// Maximum size of a `keys_only` window that contains leased keys, because looking up the leases also needs memory.
 const LEASED_WINDOW_MAX: usize = limit(1 << 20, 40);
 /// Number of records that are looked up together.
 const BATCH: usize = limit(32 << 10, 3);
@@ -141,8 +141,8 @@ impl LargeRange {
         self.remaining_keys == 0
     }
 
-    /// Stops blocking compaction. From now on, a compaction above the response's revision fails the response with
-    /// [`Error::Compacted`].
+    /// Stops blocking compaction. After this call, a compaction above the response's revision makes further reads fail
+    /// with [`Error::Compacted`].
     pub fn unpin(&mut self) {
         self.pin = None;
         if let Some(live) = self.live.take() {
@@ -150,8 +150,8 @@ impl LargeRange {
         }
     }
 
-    /// If this response blocks a compaction, switches to a frozen copy of the store so that both can finish. Storage
-    /// cannot reuse the space of that copy until [`LargeRange::unpin`].
+    /// If this response is blocking a compaction, switches to a frozen copy of the store, so that both the response and
+    /// the compaction can finish. Storage cannot reuse the pages of that copy until [`LargeRange::unpin`] is called.
     pub fn release_compaction(&mut self) {
         let is_pinned = self.pin.is_some() && self.live.is_none();
         let is_compacted = self.revision < self.core.shared.read().compact_revision;
@@ -204,8 +204,8 @@ impl LargeRange {
         Ok((shared.tree.clone(), self.core.pins.pin(self.revision)))
     }
 
-    /// Calls `take` with each key of the window and the length of its record. Returns the number of keys, and the key
-    /// after them. With `keys_only`, the length is an upper bound.
+    /// Calls `take` with each key of the window and the length of its record. With `keys_only`, the length is an upper
+    /// bound. Returns the number of keys, and the start key of the next window.
     fn visit<'a>(
         &self,
         tree: &'a Tree,

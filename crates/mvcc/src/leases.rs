@@ -12,8 +12,8 @@ pub trait Leases {
     /// The lease of `key`, or 0 if it has none.
     fn lease_of(&self, key: &[u8]) -> i64;
 
-    /// Attaches `key` to the lease `id`, which is never 0. The lease exists, with one exception: a put can keep the
-    /// lease of an older record after that lease was revoked. Then this call must do nothing.
+    /// Attaches `key` to the lease `id`, which is never 0. The lease exists, with one exception: a put with
+    /// `ignore_lease` can inherit a lease that has since been revoked. In that case, this call must do nothing.
     fn attach(&mut self, key: &Bytes, id: i64);
 
     /// Detaches `key` from the lease `id`.

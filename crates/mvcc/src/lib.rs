@@ -5,9 +5,9 @@
 //!             │                                               │
 //!             └──take_changes──> storage (later) <──Records───┘
 //! ```
-//! [`Store`] is the only writer and belongs to apply. [`Reader`]s run on any thread. They and the writer never wait for
-//! each other's disk access. A record is encoded once and passed on as bytes. Requests are etcd's own messages.
-//! [`check`] refuses invalid ones before they are proposed.
+//! [`Store`] is the only writer, and is owned by the apply loop. [`Reader`]s can run on any thread. Readers and the
+//! writer never wait for each other's disk access. A record is encoded once and then passed around as bytes. Requests
+//! are etcd's protobuf messages, and [`check`] rejects invalid requests before they are proposed.
 //!
 //! This crate does not use gRPC, raft, tokio or a clock.
 

@@ -3,8 +3,8 @@
 //! ```text
 //! apply ──push──> [chunk][chunk]..[chunk being filled] ──flushed(upto)──> dropped from the front
 //! ```
-//! Revisions only grow, so the table is a queue with binary search. Readers that scan chunks share them with the
-//! writer. If a reader has the chunk that is being filled, the writer copies it.
+//! Revisions only increase, so the table is a queue that supports binary search. Scanning readers share chunks with the
+//! writer. If a reader holds the chunk that is being filled, the writer copies that chunk before appending.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The revisions that readers use. Pruning waits while one of them is below the compact revision.
+/// The revisions that readers are using. Pruning waits while any pinned revision is below the compact revision.
 #[derive(Debug, Default)]
 pub(crate) struct Pins(Mutex<BTreeMap<i64, usize>>);
 

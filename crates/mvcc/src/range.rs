@@ -1,11 +1,11 @@
 //! Range: chooses the keys, sorts and counts them, then fetches their records.
 //!
 //! ```text
-//! request ──select──> changes in the index (filtered, sorted, cut) ──fetch──> records ──> response
+//! request ──select──> changes in the index (filtered, sorted, limited) ──fetch──> records ──> response
 //! ```
-//! The choice uses only the index, also for filters and sorts by revision or version. Only a sort by value reads the
-//! records first. The order of the keys, and the place where the limit applies, are the same as in etcd, see
-//! [`fetch_limit`].
+//! Selecting keys needs only the index, even when filtering or sorting by revision or version. Only a sort by value
+//! reads the records first. The order of the keys, and the stage at which the limit is applied, are the same as in
+//! etcd; see [`fetch_limit`].
 
 use std::ops::ControlFlow;
 
@@ -66,8 +66,8 @@ pub(crate) fn check_target(request: &RangeRequest) -> Result<(), Error> {
     SortTarget::try_from(request.sort_target).map(|_| ()).map_err(|_| Error::UnknownSortTarget)
 }
 
-/// Whether the selection is cheap enough to run under the lock: a single key, or a count or at most one page of keys at
-/// the current revision.
+/// Returns whether the selection is cheap enough to run under the lock. That is true for a single key. At the current
+/// revision, it is also true for a count, and for a range with at most `PAGE_MAX` keys.
 pub(crate) fn is_small(tree: &Tree, request: &RangeRequest, revision: i64, current: i64) -> bool {
     if matches!(keys(request), KeyRange::One(_)) {
         return true;
@@ -191,8 +191,8 @@ pub(crate) fn is_key_order(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Key as i32 && descending_order(request) != Some(true)
 }
 
-/// Bytes of the records that the response needs, leaving out the keys for which `is_deleted` is true. `new_keys` is the
-/// number of newly put keys, which may use up part of the limit.
+/// Returns the size of the records that the response needs, excluding the keys for which `is_deleted` returns true.
+/// `new_keys` is the number of keys that the transaction has put so far, which may use up part of the limit.
 pub(crate) fn needed_bytes(
     tree: &Tree,
     request: &RangeRequest,
@@ -286,7 +286,7 @@ impl Selection {
     /// The revisions of the records that the response needs, in the order that [`Selection::into_response`] expects.
     pub(crate) fn revisions(&self, request: &RangeRequest) -> Vec<Revision> {
         match descending_order(request) {
-            // All records are needed, because their values decide which keys stay.
+            // All records are needed, because their values determine which keys fall within the limit.
             Some(_) if request.sort_target == SortTarget::Value as i32 => {
                 self.entries.iter().map(|entry| entry.revision()).collect()
             }
@@ -294,7 +294,8 @@ impl Selection {
         }
     }
 
-    /// Makes the response from the records of [`Selection::revisions`]. Not for a request that [`needs_no_values`].
+    /// Builds the response from the records for [`Selection::revisions`]. Must not be used if [`needs_no_values`] is
+    /// true for the request.
     pub(crate) fn into_response(
         self,
         request: &RangeRequest,
@@ -344,7 +345,7 @@ impl Selection {
         }
     }
 
-    /// The indexes of `entries` in the order of the response, up to the limit. Not for a sort by value.
+    /// Returns the indexes into `entries` in response order, up to the limit. Must not be used for a sort by value.
     fn positions(&self, request: &RangeRequest) -> Vec<usize> {
         let mut positions: Vec<usize> = (0..self.entries.len()).collect();
         let sort_by = |positions: &mut Vec<usize>, field: fn(Entry) -> i64, descending: bool| {
@@ -367,8 +368,8 @@ impl Selection {
     }
 }
 
-/// None if the response is not sorted, otherwise whether the order is descending. A target other than the key without an
-/// order sorts in ascending order. An unknown order does not sort.
+/// Returns whether the sort order is descending, or `None` if the response is not sorted. If the request has no sort
+/// order, any target other than the key sorts in ascending order. An unknown sort order disables sorting.
 fn descending_order(request: &RangeRequest) -> Option<bool> {
     match SortOrder::try_from(request.sort_order) {
         Ok(SortOrder::None) => (request.sort_target != SortTarget::Key as i32).then_some(false),

@@ -28,7 +28,7 @@ use crate::txn;
 pub struct RangeMeasurement {
     /// The number of keys in the range, regardless of the limit.
     pub count: usize,
-    /// The bytes that the response contains or has to read.
+    /// The number of bytes that the response contains, or that must be read to build it.
     pub bytes: usize,
 }
 
@@ -51,13 +51,14 @@ impl Reader {
         IndexEncoder::new(Arc::clone(&self.core), through)
     }
 
-    /// Returns the sizes of the `count` records that storage held at an earlier point, in revision order, ending at
-    /// `through`. Returns `None` if the caller must read the records instead, for example during a compaction.
+    /// Returns the sizes of the records up to and including `through`, in revision order. `count` is the number of such
+    /// records that storage held at some earlier point. Returns `None` if the caller must read the records instead, for
+    /// example during a compaction.
     pub fn record_sizes(&self, through: Revision, count: usize) -> Option<Vec<RecordSize>> {
         record_sizes::from_index(&self.core, through, count)
     }
 
-    /// Serves a range. Also returns the current revision, for the header that the server makes.
+    /// Serves a range. Also returns the current revision, which the server puts in the response header.
     ///
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::UnknownSortTarget`] (only for a request that
@@ -154,9 +155,9 @@ impl Reader {
         Ok(RangeMeasurement { count, bytes: size.bytes })
     }
 
-    /// Serves a range in chunks of about `max_request_bytes`. Their sizes are those of etcd: the first chunk has 10
-    /// keys. The next one has twice as many if the last one was below half of that size, and half as many if it was
-    /// above twice that size.
+    /// Serves a range in chunks of about `max_request_bytes`. Chunks are sized as in etcd. The first chunk has 10 keys.
+    /// The key count doubles after a chunk smaller than half of `max_request_bytes`, and halves after a chunk larger
+    /// than twice that size.
     ///
     /// # Errors
     /// [`Error::Compacted`], [`Error::FutureRevision`].
@@ -172,7 +173,8 @@ impl Reader {
     /// Also returns that revision.
     ///
     /// # Errors
-    /// Those of [`Reader::range`]; [`Error::EmptyOperation`] if the transaction has other operations.
+    /// The errors of [`Reader::range`], plus [`Error::EmptyOperation`] if the transaction contains an operation other
+    /// than a range.
     pub fn txn_read_only(&self, request: &TxnRequest) -> Result<(RawTxnResponse, i64), Error> {
         let snapshot = self.core.snapshot();
         Ok((txn::read_only(&self.core, &snapshot, request)?, snapshot.current))
@@ -221,7 +223,7 @@ impl Reader {
         self.core.cached_hash(revision)
     }
 
-    /// Like [`Reader::hash_kv`]. Returns None if `should_continue` returns false; it is called from time to time.
+    /// Like [`Reader::hash_kv`], but calls `should_continue` periodically, and returns `None` if that returns false.
     ///
     /// # Errors
     /// Same as [`Reader::hash_kv`].
@@ -233,8 +235,8 @@ impl Reader {
         self.core.hash_kv(revision, should_continue)
     }
 
-    /// Computes the hash at the current revision. Never returns a stored hash, unlike HashKV at revision 0 after a
-    /// compaction. Returns None if `should_continue` returns false; it is called from time to time.
+    /// Computes the hash at the current revision. Unlike HashKV at revision 0 after a compaction, this never returns a
+    /// stored hash. Calls `should_continue` periodically, and returns `None` if that returns false.
     ///
     /// # Errors
     /// [`Error::Records`].
@@ -245,9 +247,9 @@ impl Reader {
         self.core.hash_now(should_continue)
     }
 
-    /// The stored hashes of the last compactions, at most 10, the oldest first. Leaves out compactions after which no
-    /// key was left: for these, etcd computes different hashes during the compaction and after it, so healthy members
-    /// can differ.
+    /// Returns the stored hashes of the last 10 compactions at most, oldest first. Compactions that left no live key
+    /// are omitted. For such a compaction, etcd computes one hash while the compaction is running and another
+    /// afterwards, so healthy members can differ.
     pub fn compaction_hashes(&self) -> Vec<KvHash> {
         self.core.hashes.lock().comparable()
     }
@@ -312,9 +314,9 @@ impl Reader {
         Ok(self.core.scan(Revision::start_of(from), until, visit)?)
     }
 
-    /// The newest revision up to `revision` at which etcd can safely compact. If a revision deletes a key and puts it
-    /// again, etcd's compaction at that revision loses the key. If none of the last [`RECREATED_MAX`] revisions is
-    /// safe, returns `revision` itself, because the history must not grow forever.
+    /// Returns the newest revision up to `revision` at which etcd can safely compact. If a revision deletes a key and
+    /// puts it again, compacting etcd at that revision loses the key. If none of the last [`RECREATED_MAX`] revisions
+    /// is safe, returns `revision` itself, because the history must not grow forever.
     ///
     /// # Errors
     /// Same as [`Reader::events`].
@@ -329,7 +331,7 @@ impl Reader {
 
     /// Whether this revision deletes a key and puts it again.
     fn has_recreated(&self, revision: i64) -> Result<bool, Error> {
-        // A revision has few puts, but it may delete all keys.
+        // Collect the puts rather than the deletions: a revision has few puts, but may delete every key.
         let mut put = FxHashSet::default();
         self.visit_changed_keys(revision, &mut |key, deleted| {
             if deleted {

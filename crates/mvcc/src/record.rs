@@ -67,7 +67,8 @@ impl RawRecord<'_> {
     }
 }
 
-/// The callback of [`Records::scan_all`] for each record of one part. If it breaks, all parts stop.
+/// A callback that [`Records::scan_all`] calls for each record in one part of the scan. If any callback breaks, the
+/// whole scan stops.
 pub type VisitPart<'a> = dyn FnMut(Revision, RawRecord<'_>) -> ControlFlow<()> + Send + 'a;
 
 /// Reads records that are not in the memory table any more.
@@ -78,7 +79,7 @@ pub trait Records: Send + Sync {
     /// [`RecordsError`] if the disk fails or a checksum does not match.
     fn get(&self, revision: Revision) -> Result<Option<Record>, RecordsError>;
 
-    /// Looks up many records at once; adds one response for each revision, in their order.
+    /// Looks up many records at once, and appends one result per revision to `found`, in the same order.
     ///
     /// Range requests use this. An implementation should override it if each look-up has a fixed cost, such as opening
     /// a snapshot.
@@ -99,8 +100,8 @@ pub trait Records: Send + Sync {
     /// Looks up `revisions`, which are in ascending order. Calls `visit` with the index and the bytes of each record
     /// that exists, in the same order.
     ///
-    /// Large responses use this. An implementation should override it if it reads neighbouring records faster than single
-    /// ones.
+    /// Large responses use this method. An implementation should override it if reading adjacent records together is
+    /// faster than reading them one by one.
     ///
     /// # Errors
     /// [`RecordsError`] if the disk fails or a checksum does not match.
@@ -117,12 +118,12 @@ pub trait Records: Send + Sync {
         Ok(())
     }
 
-    /// Whether reads wait for a disk at present, so that [`prefetch`](Self::prefetch) is worth its cost.
+    /// Returns whether reads are currently missing the cache, so that [`prefetch`](Self::prefetch) is worth its cost.
     fn is_cold(&self) -> bool {
         false
     }
 
-    /// Makes the next reads of these records fast. Those that do not exist are skipped.
+    /// Loads these records into the cache, so that subsequent reads are fast. Records that do not exist are skipped.
     fn prefetch(&self, _revisions: &[Revision]) {}
 
     /// Returns a snapshot that later removals do not affect, or `None` if the implementation cannot provide one.

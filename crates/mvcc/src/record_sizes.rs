@@ -27,7 +27,7 @@ pub(crate) fn from_index(core: &Core, through: Revision, count: usize) -> Option
     tree.visit_changes(&[], Revision::default(), |key, entry| {
         let revision = entry.revision();
         let tombstone = !entry.is_live();
-        // The index has no size for a tombstone, or for the empty record with which a restore raises the revision.
+        // The index stores no size for a tombstone, or for the empty record that a restore writes to bump the revision.
         let is_known = !tombstone && !key.is_empty();
         let bytes =
             if is_known { key_only(key, entry).encoded_len() as u32 + entry.tail() } else { 0 };

@@ -10,7 +10,7 @@
 use crate::limit;
 use crate::record::Revision;
 
-/// A section ends when it has this many bytes. Removing one of its records means rereading the others.
+/// A section ends when it reaches this many bytes. When one record is removed, the rest of its section must be reread.
 const SECTION_BYTES: usize = limit(64 << 10, 150);
 /// The polynomial of CRC-32C, with the lowest power in the highest bit.
 const POLYNOMIAL: u32 = 0x82F6_3B78;

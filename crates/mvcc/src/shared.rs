@@ -3,9 +3,10 @@
 //! ```text
 //! Store (apply) ──write lock, per request──> Shared {tree, memory, revisions} <──read lock── Reader
 //!                                                                                  │
-//!            index names a revision ──> memory table ──miss──> Records (storage, under a pin)
+//!           revision found in index ──> memory table ──miss──> Records (storage, under a pin)
 //! ```
-//! The lock is held for one look-up, for a small page, or to clone the tree. It is never held while storage is read.
+//! The lock is held only for a single look-up, for a small range, or to clone the tree. It is never held while storage
+//! is read.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::AtomicUsize;
@@ -24,8 +25,8 @@ use crate::sections::Sections;
 
 /// Number of records that are looked up without releasing the lock.
 const BATCH: usize = limit(512, 2);
-/// Maximum number of frozen copies, since each retains a memory table and old index nodes. Further readers keep their
-/// pins instead.
+/// Maximum number of frozen copies of the store, since each copy retains a memory table and old index nodes. Beyond
+/// this limit, readers keep their pins and so continue to block compaction.
 const FROZEN_MAX: usize = 2;
 
 /// The state that a write changes in one step.
@@ -46,7 +47,7 @@ pub(crate) struct Core {
     pub(crate) memory_bytes: AtomicUsize,
     pub(crate) pins: Arc<Pins>,
     pub(crate) hashes: Mutex<CompactionHashes>,
-    /// The sections hashed by the last compaction. A running [`HashJob`](crate::HashJob) takes them out.
+    /// The sections hashed by the last compaction. A running [`HashJob`](crate::HashJob) moves them out of this field.
     pub(crate) sections: Mutex<Sections>,
     pub(crate) records: Arc<dyn Records>,
     frozen: Mutex<Vec<Weak<Self>>>,
@@ -91,7 +92,8 @@ impl Core {
     }
 
     /// Returns a copy of the store that writes and compactions do not affect. The caller must hold a pin on `revision`.
-    /// That guarantees that the revision is unpruned, both now and in any earlier copy that has reached it.
+    /// The pin guarantees that `revision` has not been pruned, either in the live store or in any existing copy that
+    /// includes that revision.
     pub(crate) fn freeze(&self, revision: i64) -> Option<Arc<Self>> {
         let mut frozen = self.frozen.lock();
         frozen.retain(|copy| copy.strong_count() > 0);
@@ -137,8 +139,8 @@ impl Core {
         Ok(unwrap_all(found))
     }
 
-    /// Reads the records of revisions from the index. The caller holds a pin or is the writer, so they cannot be
-    /// pruned.
+    /// Reads the records at `revisions`, which must come from the index. The caller must hold a pin or be the writer,
+    /// so that the records cannot be pruned.
     pub(crate) fn fetch(&self, revisions: &[Revision]) -> Result<Vec<Record>, Error> {
         let mut found = Vec::with_capacity(revisions.len());
         for batch in revisions.chunks(BATCH) {
@@ -227,7 +229,8 @@ impl Core {
         })
     }
 
-    /// Like [`Self::scan`], but without copying. `visit` also gets the owner of any bytes in the memory table.
+    /// Like [`Self::scan`], but without copying. For a record in the memory table, `visit` also receives the `Record`
+    /// that owns the bytes.
     pub(crate) fn scan_borrowed(
         &self,
         from: Revision,
@@ -238,7 +241,8 @@ impl Core {
             let shared = self.shared.read();
             (shared.memory.chunks_from(from), shared.memory.first())
         };
-        // Storage has all records before the first one in memory, and it is read after memory.
+        // Storage holds every record older than the first one in memory. Storage is read after the memory table was
+        // captured, so a concurrent flush cannot hide a record.
         let stored_until = first.map_or(until, |first| first.min(until));
         let mut broke = false;
         let mut last = None;

@@ -3,11 +3,11 @@
 //! ```text
 //! apply ──put, delete, txn──> index and memory table, under the lock ──> take_events ──> watch hub
 //!                                                                    ──> take_changes ──> flusher ──> storage
-//!       <──evict_flushed(upto)── records that storage shows leave memory
+//!       <──evict_flushed(upto)── records that are readable from storage are evicted from memory
 //!       ──compact──> HashJob (any thread) ──> sweep ──> dropped revisions ──> flusher
 //! ```
 //! Invariants:
-//! - Every main revision from 2 to the current one has at least one record, and its subs count from 0;
+//! - Every main revision from 2 to the current one has at least one record, and its sub revisions start at 0.
 //! - A refused request has changed nothing.
 //! - The result depends on the requests only, and not on what was flushed or swept before.
 
@@ -39,8 +39,8 @@ pub use crate::compact::{CompactState, Sweep};
 /// Maximum number of keys that a request deletes under the lock. A larger deletion works on a copy of the tree.
 const DELETE_MAX: usize = limit(1024, 3);
 
-/// Number of threads that read the records at the start. Two threads halve the time. Building the index uses two as
-/// well.
+/// Number of threads that read the records at startup. Two threads halve the time. Building the index also uses two
+/// threads.
 const SCAN_THREADS: usize = 2;
 
 /// A key and the lease in its latest record, used to restore the lessor at startup.
@@ -48,7 +48,7 @@ const SCAN_THREADS: usize = 2;
 pub struct Attachment {
     /// The key.
     pub key: Bytes,
-    /// The lease, which is never 0. If it does not exist any more, there is nothing to attach.
+    /// The lease id, which is never 0. If that lease no longer exists, the key needs no attachment.
     pub lease: i64,
 }
 
@@ -72,7 +72,7 @@ pub struct Changes {
     pub scheduled: Option<i64>,
 }
 
-/// The writer of the store. It belongs to apply and cannot be cloned.
+/// The store's only writer. It is owned by the apply loop and cannot be cloned.
 #[derive(Debug)]
 pub struct Store {
     core: Arc<Core>,
@@ -86,8 +86,8 @@ pub struct Store {
 impl Store {
     /// Builds the store from all records in storage.
     ///
-    /// The current revision is that of the last record, of the scheduled or of the finished compaction, whichever is
-    /// highest. It is 1 for an empty store. The attachments are in key order.
+    /// The current revision is the highest of the last record's revision, the scheduled compact revision and the
+    /// finished compact revision. It is 1 for an empty store. The returned attachments are in key order.
     ///
     /// # Errors
     /// [`Error::Records`] if storage cannot be read, has invalid records, or has a revision above
@@ -100,8 +100,8 @@ impl Store {
         Self::open_indexed(records, compact, parts)
     }
 
-    /// Like [`Self::open`], but reads only the records that are newer than `saved`. None if `saved` lacks some of the
-    /// older ones.
+    /// Like [`Self::open`], but reads only the records that are newer than `saved`. Returns `None` if some older
+    /// records are missing from `saved`.
     ///
     /// # Errors
     /// Like [`Self::open`].
@@ -117,7 +117,7 @@ impl Store {
             .transpose()
     }
 
-    /// Like [`Self::open`], but without reading storage: `parts` already have every record.
+    /// Like [`Self::open`], but does not read storage. Every record must already have been added to one of `parts`.
     ///
     /// # Errors
     /// [`Error::Records`] if there is a revision above [`Revision::MAIN_MAX`].
@@ -223,12 +223,13 @@ impl Store {
         Ok(RawDeleteRangeResponse { header: None, deleted: deleted_entries.len() as i64, prev_kvs })
     }
 
-    /// Runs a transaction. The compares and the checks use the state before it. Then the operations of the chosen
-    /// branch run, and all of its writes get one revision. The transaction may also be read-only.
+    /// Runs a transaction, which may be read-only. The compares and checks are evaluated against the state before the
+    /// transaction. The operations of the chosen branch then run, and all their writes share one revision.
     ///
     /// # Errors
-    /// [`Error::LeaseNotFound`], [`Error::KeyNotFound`], [`Error::FutureRevision`], [`Error::Compacted`]; if etcd would
-    /// panic, [`Error::EmptyOperation`], [`Error::UnknownSortTarget`], [`Error::KeptKeyDeleted`]; [`Error::Records`].
+    /// [`Error::LeaseNotFound`], [`Error::KeyNotFound`], [`Error::FutureRevision`], [`Error::Compacted`] or
+    /// [`Error::Records`]. Where etcd would panic, returns [`Error::EmptyOperation`], [`Error::UnknownSortTarget`] or
+    /// [`Error::KeptKeyDeleted`].
     pub fn txn(
         &mut self,
         request: &TxnRequest,
@@ -271,8 +272,8 @@ impl Store {
 
     /// Makes the revisions below `revision` unreadable. This takes O(1). [`Store::sweep`] removes their records later.
     ///
-    /// The job computes the hash that etcd keeps for each compaction. Run it soon, on a thread that may read storage,
-    /// because sweeping waits until the job has run or was dropped.
+    /// The returned job computes the hash that etcd stores for each compaction. Run the job soon, on a thread that may
+    /// read storage, because sweeping is blocked until the job has run or has been dropped.
     ///
     /// # Errors
     /// [`Error::Compacted`] if `revision` is not above the compact revision, [`Error::FutureRevision`] if it is above
@@ -281,8 +282,9 @@ impl Store {
         self.compaction.schedule(revision)
     }
 
-    /// Prunes the history below the compact revision: at most about `budget` keys and revisions, so that a step is
-    /// short. Does nothing while a reader or a [`HashJob`] still reads below the compact revision.
+    /// Runs one step of pruning the history below the compact revision. A step processes about `budget` keys and
+    /// revisions at most, so that it stays short. Does nothing while a reader or a [`HashJob`] still reads below the
+    /// compact revision.
     ///
     /// Returns None if there is nothing to do now. Otherwise call this again until `finished` is set.
     pub fn sweep(&mut self, budget: usize) -> Option<Sweep> {
@@ -307,7 +309,7 @@ impl Store {
     /// Returns the records that were written since the last call, for the watch hub: whole revisions, in order.
     ///
     /// # Panics
-    /// If some of them were flushed before, because a watcher would miss them.
+    /// If any of these records has already been evicted from memory, because watchers would miss it.
     pub fn take_events(&mut self) -> Vec<(Revision, Record)> {
         let events = self.records_since(self.events_cursor);
         let next = Revision::start_of(self.current_revision() + 1);
@@ -436,7 +438,7 @@ impl IndexLoader {
         if record.tombstone {
             self.builder.push(kv.key, Entry::tombstone(revision), 0);
         } else if record.bytes.is_empty() {
-            // A restore that raises the revision writes this record. Its key is empty, so no request can find it.
+            // A restore writes this record to bump the revision. Its key is empty, so no request can find it.
             self.builder.push(&[], Entry::put(revision, revision.main, 1, 0), 0);
         } else {
             let tail = tail_len_from_record(record.bytes.len(), &kv);

@@ -52,8 +52,8 @@ impl Chunk {
 
 /// Serves a range in chunks of about a given size, all at one revision.
 ///
-/// The chunks are in key order, for any sort target of the request. Between two chunks, only the next key is stored, so
-/// a compaction above the revision ends the stream.
+/// The chunks are in key order, regardless of the request's sort target. The stream holds no pin between chunks and
+/// remembers only the next key, so a compaction above its revision ends the stream.
 #[derive(Debug, Clone)]
 pub struct RangeStream {
     core: Arc<Core>,
@@ -221,7 +221,8 @@ fn chunk_from_kvs(kvs: Vec<Bytes>, prefix: usize) -> Result<(Chunk, Bytes), Erro
     Ok((chunk, last?))
 }
 
-/// Bytes of the message without its keys, as etcd measures it: a header with revision, more, count.
+/// Returns the size of a response without its keys, as etcd measures it: a header that holds the revision, plus the
+/// `more` and `count` fields.
 fn response_overhead(revision: i64, counted: usize) -> usize {
     let header = 1 + encoded_len_varint(revision as u64);
     (1 + 1 + header) + 2 + (1 + encoded_len_varint(counted as u64))

@@ -1,12 +1,13 @@
-//! Transactions: the compares choose a branch, the checks accept or refuse it as a whole, then it runs.
+//! Transactions. The compares choose a branch, the checks accept or reject that branch as a whole, and then the branch
+//! runs.
 //!
 //! ```text
-//! request ──compares──> Branch ──checks──> prefetch ──> run (under the lock, memory only) ──> Part ──> reply
-//!           state before the txn           kept values   index and memory table change        records fetched
+//! request ──compares──> Branch ──checks──> prefetch ──> run (under the lock, memory only) ──> OpResult ──> response
+//!           state before the txn           old records   index and memory table change        records fetched
 //! ```
-//! While the branch runs, it notes revisions only. The records for the response are read afterwards, because a record
-//! never changes. A put that keeps a value or a lease needs the old record while it runs, so those records are read
-//! before.
+//! While the branch runs, it collects only the revisions that the response needs. The records are read afterwards,
+//! which is safe because a record never changes. A put with `ignore_value` or `ignore_lease` needs the previous record
+//! while it runs, so such records are read beforehand.
 
 use etched_proto::etcdserverpb::request_op::Request;
 use etched_proto::etcdserverpb::{
@@ -140,12 +141,13 @@ impl<'a> Branch<'a> {
     }
 }
 
-/// Whether the put needs the record that its key has now.
+/// Returns whether the put needs the key's current record, because it sets `ignore_value` or `ignore_lease`.
 pub(crate) fn needs_previous_record(request: &PutRequest) -> bool {
     request.ignore_value || request.ignore_lease
 }
 
-/// Checks that the lease of a put exists, and also its key, if the put keeps the key's value or lease.
+/// Checks that the put's lease exists. If the put sets `ignore_value` or `ignore_lease`, also checks that the key
+/// exists.
 pub(crate) fn check_put(
     tree: &Tree,
     request: &PutRequest,
@@ -175,7 +177,7 @@ fn check_revision(snapshot: &Snapshot, revision: i64) -> Result<(), Error> {
     }
 }
 
-/// Whether a transaction that only reads is quick in either branch, and needs at most `bytes_max` bytes of records.
+/// Returns whether a read-only transaction is cheap in both branches, and needs at most `bytes_max` bytes of records.
 pub(crate) fn is_small(snapshot: &Snapshot, request: &TxnRequest, bytes_max: usize) -> bool {
     let tree = &snapshot.tree;
     let current = snapshot.current;

@@ -60,7 +60,8 @@ pub(crate) fn prefetch<'a>(
 }
 
 impl<'a> WriteTxn<'a> {
-    /// The revision for reads inside the transaction: the new one as soon as there is a change.
+    /// Returns the revision that reads inside the transaction see: the base revision until the first change, and the
+    /// new revision afterwards.
     fn read_revision(&self) -> i64 {
         self.base_revision + i64::from(!self.changes.is_empty())
     }

@@ -1,12 +1,12 @@
-//! Builds the index at the start, from the records that several threads have read, and from a saved index.
+//! Builds the index at startup, from records read by several threads and from a saved index.
 //!
 //! ```text
 //! records ──push──> chunks of keys and changes ─┐
 //! records ──push──> chunks of keys and changes ─┴─sort by key, two threads──> leaves ──> inner nodes
 //! blocks of a saved index ──────────────────────────────────────────────────────┘
 //! ```
-//! Most of the time is spent on sorting. Keys are compared by words of eight bytes, which are loaded once for each
-//! level. To follow a reference to the bytes of a key for each comparison would miss the cache a million times.
+//! Sorting takes most of the time. Keys are compared in eight-byte words, which are loaded once per recursion level.
+//! Dereferencing the key bytes for every comparison would instead cause a million cache misses.
 
 use std::ops::ControlFlow;
 
@@ -183,7 +183,7 @@ impl Builder {
         let (middle, pivot) = blocks.middle()?;
         let (low, high) =
             items.split_at(items.partition_point(|item| all.key(item.position) <= &*pivot));
-        // The changes of the pivot may begin before the middle block, so it belongs to the lower half.
+        // The pivot key's changes may begin before the middle block, so the pivot key belongs to the lower half.
         let [low, high] =
             map_halves(true, [(low, 0, false), (high, middle, true)], |(items, first, is_high)| {
                 let mut part = Part::default();
@@ -369,7 +369,7 @@ fn build_inner_nodes(mut level: Vec<Child>) -> Child {
     level.pop().unwrap_or_else(|| Child::new(Node::Leaf(Leaf::default())))
 }
 
-/// The item for the change at `position`. `rest` is the part of its key that is not compared yet.
+/// Creates the sort item for the change at `position`. `rest` is the suffix of the key that has not been compared yet.
 fn sort_item(rest: &[u8], position: u32) -> SortItem {
     let word = rest.first_chunk().copied().unwrap_or_else(|| {
         let mut word = [0; 8];

@@ -11,11 +11,11 @@ use parking_lot::Mutex;
 
 use crate::limit;
 
-/// Counts are cached for this many revisions, one for each paginated list that clients are reading. A further revision
-/// replaces the oldest.
+/// Counts are cached for this many revisions, one for each paginated list that clients are reading. When the cache is
+/// full, a new entry replaces the oldest entry.
 const REVISIONS_MAX: usize = limit(4, 2);
 
-/// A main revision, which is never 0, and the number of keys at it.
+/// A main revision (never 0) and the number of keys at that revision.
 type Count = (i64, u64);
 
 #[derive(Debug, Default)]

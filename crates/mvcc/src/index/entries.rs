@@ -7,8 +7,8 @@ use crate::kv::LEASED;
 use crate::limit;
 use crate::record::Revision;
 
-/// Bit widths of the packed fields: main revision, distance from the create revision, version, sub revision, tail and
-/// lease flag.
+/// Bit widths of the packed fields: main revision, distance from the create revision, version, sub revision, tail (the
+/// encoded size of the value and lease) and lease flag.
 const BITS: [usize; 6] = [40, 32, limit(19, 2), 14, 22, 1];
 
 /// An [`Entry`] whose numbers fit into [`BITS`].
@@ -112,7 +112,7 @@ impl EntryList {
         }
     }
 
-    /// Keeps `slots` changes, and moves the others to a new list. Neither list has spare memory.
+    /// Keeps the first `slots` changes, and moves the rest to a new list. Neither list has spare capacity.
     pub(super) fn split_off(&mut self, slots: usize) -> Self {
         let [low, high] = [0..slots, slots..self.len()].map(|slots| {
             let mut half = Self::Packed(Vec::with_capacity(slots.len()));

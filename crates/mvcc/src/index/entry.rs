@@ -67,7 +67,7 @@ impl Entry {
         self.version != 0
     }
 
-    /// The latest revision, as of this change, at which the key was created or deleted.
+    /// Returns the revision of the key's most recent creation or deletion, as of this change.
     pub(super) fn liveness_changed_at(self) -> i64 {
         if self.is_live() { self.created } else { self.main }
     }

@@ -3,9 +3,10 @@
 //! ```text
 //! key's changes, oldest first:  [sealed chunk][sealed chunk]..[recent run] | latest (in the leaf)
 //! ```
-//! The last few older changes of each key are in one list of the leaf. When a key has too many there, they become a
-//! chunk of their own (they are sealed). Chunks of equal size are merged, so that there are few. Copies of a leaf share
-//! the chunks. So when a snapshot forces a copy of a leaf, the history of a busy key is not copied.
+//! The most recent older changes of all keys are stored in one list per leaf. When a key has too many changes in that
+//! list, they are moved into a separate immutable chunk (they are sealed). Chunks of equal size are merged, to keep
+//! their number low. Copies of a leaf share the chunks, so when a snapshot forces a leaf to be copied, the history of a
+//! frequently written key is not copied.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::record::Revision;
 
 /// Maximum number of older changes per key in the leaf's list of recent changes.
 const RUN_MAX: usize = limit(16, 2);
-/// Chunks with more changes are not merged, because a merge copies them.
+/// Maximum number of changes in a merged chunk. The size is limited because a merge copies the changes.
 const CHUNK_MAX: usize = limit(4096, 6);
 
 #[derive(Debug, Clone, Copy)]
@@ -32,7 +33,7 @@ impl Recent {
     }
 }
 
-/// Older changes by slot. Ordered by slot, then by revision.
+/// The older changes, ordered by slot (the position of the key in the leaf) and then by revision.
 #[derive(Debug, Clone, Default)]
 pub(super) struct OlderChanges {
     recent: Vec<Recent>,
@@ -65,7 +66,7 @@ impl OlderChanges {
         }
     }
 
-    /// Adds the older changes of a new last slot, the oldest first.
+    /// Adds the older changes of a key that was just appended to the leaf. `entries` is ordered oldest first.
     pub(super) fn push_run(&mut self, slot: usize, entries: &[Entry]) {
         if entries.len() <= RUN_MAX {
             grow(&mut self.recent, entries.len());
@@ -131,7 +132,7 @@ impl OlderChanges {
         self.sealed[sealed..].iter_mut().for_each(|(other, _)| *other -= 1);
     }
 
-    /// Moves the changes from `slot` on to a new history, where this slot is slot 0.
+    /// Moves the changes of `slot` and all later slots to a new history, renumbering `slot` to 0.
     pub(super) fn split_off(&mut self, slot: usize) -> Self {
         let recent = self.recent.partition_point(|recent| recent.slot() < slot);
         let sealed = self.sealed.partition_point(|(other, _)| usize::from(*other) < slot);
@@ -150,8 +151,8 @@ impl OlderChanges {
         self.sealed.extend(right.sealed.iter().map(|(other, c)| (moved(*other), c.clone())));
     }
 
-    /// Drops the slot's sealed changes below `cutoff`, the oldest first, chunk by chunk, while there is budget. Returns
-    /// whether all are dropped.
+    /// Drops the slot's sealed changes below `cutoff`, oldest chunk first, until `budget` runs out. Returns whether all
+    /// such changes have been dropped.
     pub(super) fn prune_sealed(
         &mut self,
         slot: usize,

@@ -72,7 +72,7 @@ impl KeyList {
         self.ends[slot..].iter_mut().for_each(|end| *end -= removed);
     }
 
-    /// Keeps `slots` keys, and moves the others to a new list. Neither list has spare memory.
+    /// Keeps the first `slots` keys, and moves the rest to a new list. Neither list has spare capacity.
     pub(super) fn split_off(&mut self, slots: usize) -> Self {
         let start = self.start(slots);
         let bytes = self.bytes[start..].to_vec();

@@ -1,4 +1,4 @@
-//! A leaf of the index: up to 64 keys, each with its latest change, and their older changes.
+//! A leaf of the index. It holds up to 64 keys, the latest change of each key, and the keys' older changes.
 
 use crate::limit;
 use crate::record::Revision;
@@ -252,7 +252,7 @@ impl Leaf {
         start..until.map_or(self.len(), place).max(start)
     }
 
-    /// The change that a read at the main revision `main` finds. None if the key did not exist.
+    /// Returns the change that is visible at main revision `main`, or `None` if the key did not exist then.
     pub(super) fn at(&self, slot: usize, main: i64) -> Option<Entry> {
         let latest = self.latest.get(slot);
         let entry = if latest.main() <= main { Some(latest) } else { self.older.at(slot, main) };

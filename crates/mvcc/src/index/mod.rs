@@ -9,8 +9,9 @@
 //! Invariants:
 //! - A key's changes are in ascending order. The latest is in the leaf itself, and older ones are in the leaf's
 //!   history.
-//! - A child's sums describe its subtree: live keys, keys with something to prune, and the latest revision that created
-//!   or deleted a key. A count at an old revision descends only into subtrees where that revision is later.
+//! - A child's `sums` summarize its subtree: the number of live keys, the number of keys with something to prune, and
+//!   the latest revision that created or deleted a key. Counting keys at an old revision descends only into subtrees in
+//!   which a key has been created or deleted since.
 //! - An inner node caches its counts at old revisions (see `counts`) until a key moves into or out of it. A repeated
 //!   count at such a revision visits only the two ends of the range.
 //! - Only the root can be empty. Small adjacent nodes are merged during pruning.
@@ -71,7 +72,7 @@ impl<'a> KeyRange<'a> {
     }
 }
 
-/// The highest possible main revision. A read at it finds the keys that exist now.
+/// The highest possible main revision. A read at this revision sees the current keys.
 pub(crate) const LATEST: i64 = i64::MAX;
 
 #[derive(Debug, Clone)]
@@ -91,7 +92,7 @@ impl Tree {
         self.root.sums.live
     }
 
-    /// The change of `key` that a read at the main revision `main` finds. None if the key did not exist.
+    /// Returns the change of `key` that is visible at main revision `main`, or `None` if the key did not exist then.
     pub(crate) fn at(&self, key: &[u8], main: i64) -> Option<Entry> {
         self.root.find(key).and_then(|(leaf, slot)| leaf.at(slot, main))
     }

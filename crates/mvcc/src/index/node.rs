@@ -89,7 +89,7 @@ impl Child {
         }
     }
 
-    /// The lowest key. The node must have one, so it must not be an empty root.
+    /// Returns the lowest key in the subtree. Must not be called on an empty root.
     fn first_key(&self) -> &[u8] {
         let mut node = &*self.node;
         loop {
@@ -115,7 +115,7 @@ impl Child {
         }
     }
 
-    /// Whether the sums show that no key exists at the main revision `main`.
+    /// Returns whether the subtree statistics or cached counts show that no key exists at main revision `main`.
     fn is_known_empty(&self, main: i64) -> bool {
         match &*self.node {
             _ if self.sums.liveness_changed_at <= main => self.sums.live == 0,
@@ -379,7 +379,7 @@ impl Inner {
         self.children_in(span).map(|(child, span)| child.count(span, main)).sum()
     }
 
-    /// Returns the number of keys at the main revision `main`. Used when keys were created or deleted after it.
+    /// Returns the number of keys at main revision `main`. Used when keys were created or deleted after that revision.
     fn cached_count(&self, main: i64) -> usize {
         self.count_cache.get(main).unwrap_or_else(|| {
             let count = self.count(Span { from: None, until: None }, main);
@@ -393,7 +393,7 @@ impl Inner {
         self.separators.partition_point(|separator| separator <= key)
     }
 
-    /// The children with keys of the span, each with the bounds that still apply to it.
+    /// Iterates over the children that overlap the span, each with the span bounds that fall within that child.
     fn children_in<'a, 's>(
         &'a self,
         span: Span<'s>,

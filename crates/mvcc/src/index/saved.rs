@@ -25,7 +25,7 @@ pub trait SavedIndex: Sync {
     /// [`RecordsError`] if the disk fails or a checksum does not match.
     fn block(&self, number: u64) -> Result<Vec<u8>, RecordsError>;
 
-    /// The records that were removed since the first block was made.
+    /// Returns the revisions of the records that were removed after the first block was encoded.
     ///
     /// # Errors
     /// Like [`block`](Self::block).
@@ -82,7 +82,7 @@ fn decode_change<'b>(block: &mut &'b [u8]) -> Option<Change<'b>> {
         return Some(Change { shared, rest, entry: Entry::tombstone(revision), lease: 0 });
     }
     let created = revision.main.wrapping_sub(number(block)?);
-    // The lowest bit becomes `LEASED`.
+    // The lowest bit is the lease flag, which the rotation moves to the position of `LEASED`.
     let tail = u32::try_from(number(block)?).ok()?.rotate_right(1);
     let entry = Entry::put(revision, created, version, tail);
     let lease = match entry.has_lease() {
@@ -95,7 +95,7 @@ fn decode_change<'b>(block: &mut &'b [u8]) -> Option<Change<'b>> {
 /// The callback of [`BlockReader::visit`]: a key, its changes, and the lease of the last one.
 pub(super) type VisitKey<'a> = dyn FnMut(&[u8], &mut Vec<Entry>, i64) -> ControlFlow<()> + 'a;
 
-/// Reads the blocks of a saved index, without the changes that were removed since.
+/// Reads the blocks of a saved index, skipping the changes that were removed after the index was saved.
 pub(super) struct BlockReader<'s> {
     saved: &'s dyn SavedIndex,
     removed: FxHashSet<Revision>,

@@ -133,7 +133,7 @@ fn rebuilt(model: &Model) -> Tree {
         }
     }
     all.sort_by_key(|(revision, ..)| *revision);
-    // Simulate two threads that read alternate pieces, last piece first.
+    // Simulate two threads that read alternating batches of changes, starting with the last batch.
     let mut builders = [Builder::default(), Builder::default()];
     for (nth, piece) in all.chunks(7).enumerate().rev() {
         piece.iter().for_each(|(_, key, entry)| builders[nth % 2].push(key, *entry, 0));
@@ -161,7 +161,8 @@ proptest! {
                     if dead && !live {
                         continue;
                     }
-                    // Some writes belong to the same revision as the one before, unless that revision was compacted.
+                    // Some writes share the main revision of the previous write, unless that revision has been
+                    // compacted.
                     (main, sub) = if nth % 4 == 0 && main > compact_revision { (main, sub + 1) } else { (main + 1, 0) };
                     let revision = Revision { main, sub };
                     let before = tree.write(&key, revision, (!dead).then_some(1)).filter(|entry| entry.is_live());

@@ -54,8 +54,7 @@ impl Records for FakeRecords {
         Ok(())
     }
 
-    /// Distributes pieces of three records round-robin, last piece first, because order is guaranteed only within a
-    /// piece.
+    /// Distributes runs of three records round-robin, last run first, because order is guaranteed only within a run.
     fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> Result<(), RecordsError> {
         self.check()?;
         let rows: Vec<_> = self.rows.lock().clone().into_iter().collect();
@@ -225,8 +224,8 @@ impl Rig {
         Some(sweep)
     }
 
-    /// Removes up to `count` of the waiting records. Records that are not written yet stay. If `count` is odd, first
-    /// sorts the waiting records up to the end of a compaction.
+    /// Writes all changes, and then removes up to `count` of the queued records from storage. If `count` is odd, first
+    /// sorts the queued records up to the end of a compaction.
     pub(super) fn remove(&mut self, count: usize) {
         self.write();
         if count % 2 == 1 {

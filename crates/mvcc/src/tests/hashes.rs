@@ -49,8 +49,8 @@ fn hashes_around_odd_compactions_are_those_of_etcd() {
 
 #[test]
 fn keys_deleted_and_put_again_in_the_hashed_revision_keep_nothing() {
-    // This hash comes from etcd 3.7.1. Nothing is kept at this revision, so etcd filters nothing, and the first put of
-    // `a` counts as well.
+    // This hash comes from etcd 3.7.1. No key is retained at this revision, so etcd applies no filter and also hashes
+    // the first put of `a`.
     let mut rig = Rig::new();
     rig.put("a", "1");
     rig.compact(2);

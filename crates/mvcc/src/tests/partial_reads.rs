@@ -45,7 +45,7 @@ fn large(reader: &Reader, request: &RangeRequest) -> LargeRange {
 
 #[test]
 fn only_one_key_a_count_or_a_page_of_the_current_revision_is_answered_at_once() {
-    // In tests, a page has three keys.
+    // In tests, `PAGE_MAX` is three keys.
     let reader = with_keys(10).store.reader();
     let three = RangeRequest { key: "000".into(), range_end: "003".into(), ..everything() };
     for (request, is_quick) in [

@@ -54,7 +54,7 @@ impl Rig {
         self.remove(usize::MAX);
     }
 
-    /// Deletes this key and all later ones, and puts it again, in one revision.
+    /// Deletes `key` and all later keys, and then puts `key` again, all in one revision.
     pub(super) fn reset(&mut self, key: &'static str, value: &'static str) {
         let delete =
             DeleteRangeRequest { key: key.into(), range_end: vec![0].into(), prev_kv: false };

@@ -1,8 +1,9 @@
 //! Compares the responses to random histories with those of a real etcd 3.7.1, byte by byte.
 //!
-//! A line of a transcript is: method, request, `ok` and the response or `error` and the text; messages in
-//! hexadecimal. Cluster id, member id and term of the headers were set to 0. Compactions were physical; the
-//! chunks of a stream were joined. The leases that this etcd omits with `keys_only` are removed from the store's responses.
+//! Each line of a transcript holds the method, the request, and then either `ok` and the response or `error` and the
+//! error text. Protobuf messages are in hexadecimal. The cluster id, member id and term in the headers were set to 0.
+//! Compactions were physical, and the chunks of each stream were joined. This version of etcd omits lease ids from
+//! `keys_only` responses, so the test removes them from the store's responses.
 
 use bytes::Bytes;
 use etched_proto::etcdserverpb::range_request::SortTarget;
