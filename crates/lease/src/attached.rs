@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! by_key: hash of key --> slot number        slots: [key, lease, previous, next] ...
-//! a lease holds the first slot of its chain ----------^ and the length of the chain
+//! each lease stores the length and first slot of its chain ---^
 //! ```
 //!
 //! A slot takes 48 bytes and its hash entry 5 to 10, so a million keys with leases need about 60 MB. This excludes the
@@ -127,12 +127,14 @@ impl AttachedKeys {
         keys
     }
 
-    /// The keys of `chain`. Their order is arbitrary, but stays the same while none is attached or detached.
+    /// Iterates over the keys of `chain`. The order is arbitrary, but is stable as long as no key is attached or
+    /// detached.
     pub(crate) fn iter_chain(&self, chain: Chain) -> impl Iterator<Item = &Bytes> {
         self.iter_from(chain.first)
     }
 
-    /// The keys of `lease` after `key`; None if `key` is not attached there any more.
+    /// Iterates over the keys of `lease` that follow `key`. Returns `None` if `key` is no longer attached to that
+    /// lease.
     pub(crate) fn iter_chain_after(
         &self,
         key: &[u8],

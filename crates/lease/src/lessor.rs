@@ -15,12 +15,12 @@ use crate::{EXPIRED_RETRY_INTERVAL, NO_LEASE, TTL_MAX};
 /// The expiry of every lease while this lessor is not primary.
 const FOREVER: u64 = u64::MAX;
 
-/// With at least this many leases, a new leader spreads their expiries. The number is etcd's limit of revokes per
-/// second.
+/// With at least this many leases, a new leader spreads their expiry times out. The value is etcd's limit on
+/// revocations per second.
 const SPREAD_THRESHOLD: usize = 1000;
 
-/// After spreading, at most this many leases expire in one second. The rest of the revoke rate stays free for other
-/// leases.
+/// After spreading, at most this many leases expire in any one second. The remaining quarter of etcd's revocation rate
+/// is left for other leases.
 const SPREAD_PER_SECOND: usize = SPREAD_THRESHOLD * 3 / 4;
 
 /// A member that has not run for this many nanoseconds counts as paused.
@@ -29,7 +29,7 @@ const PAUSE_MIN: u64 = NANOS_PER_SECOND;
 /// An expiry pass stops once its leases have this many keys, because deleting them blocks other writes.
 const KEYS_PER_PASS: usize = 1000;
 
-/// A pass continues beyond that limit for leases that expired at least this many nanoseconds ago. Otherwise revocations
+/// A pass exceeds `KEYS_PER_PASS` for leases that expired at least this many nanoseconds ago. Otherwise revocations
 /// would fall ever further behind on a slow disk.
 const DEFERRAL_MAX: u64 = NANOS_PER_SECOND;
 
@@ -100,8 +100,9 @@ pub struct Revoked {
 pub struct Renewed {
     /// The granted TTL in seconds, which starts again now.
     pub ttl: i64,
-    /// Whether the lease has, or may soon get, a checkpoint with a shorter TTL. If so, the leader must propose a
-    /// checkpoint of 0, and renew again once it is applied, before responding to the client.
+    /// Whether the lease has, or may soon get, a checkpoint with a shorter TTL. If so, the leader must clear that
+    /// checkpoint before responding to the client: it proposes a checkpoint with a remaining TTL of 0, and renews the
+    /// lease again once that proposal is applied.
     pub clear_checkpoint: bool,
 }
 
@@ -110,8 +111,8 @@ pub struct Renewed {
 pub struct TimeToLive {
     /// The granted TTL in seconds.
     pub granted: i64,
-    /// Whole seconds left, rounded down; 0 while an expired lease waits for its revoke. None if this lessor is not
-    /// primary, because only the leader knows it.
+    /// Whole seconds left, rounded down, or 0 while an expired lease awaits revocation. `None` if this lessor is not
+    /// primary, because only the leader knows the expiry time.
     pub remaining: Option<i64>,
     /// The attached keys, sorted bytewise; empty unless requested.
     pub keys: Vec<Bytes>,
@@ -129,19 +130,21 @@ pub struct Checkpoint {
 #[derive(Debug)]
 struct Lease {
     ttl: i64,
-    /// Seconds left at the last checkpoint; 0 without one. Invariant: only a promotion uses it for the expiry.
+    /// Seconds left at the last checkpoint, or 0 if there is none. Invariant: this value affects the expiry time only
+    /// when the lessor is promoted.
     remaining_ttl: i64,
-    /// Nanoseconds; `FOREVER` unless this lessor is primary.
+    /// The expiry time in nanoseconds, or `FOREVER` if this lessor is not primary.
     expiry: u64,
     /// The lease's key in the expiry queue: its expiry, or the time to retry its revocation.
     due_at: u64,
     /// The lease's key in the checkpoint queue, or `FOREVER` if it is not queued.
     checkpoint_at: u64,
-    /// A checkpoint was returned by [`Lessor::due_checkpoints`] and is not applied yet. Its TTL is above 0, and there
-    /// is no second one until it is applied. So if a checkpoint of 0 is applied first, the one above 0 still follows in
-    /// the log and sets the TTL again.
+    /// Whether [`Lessor::due_checkpoints`] has returned a checkpoint that has not been applied yet. Such a checkpoint
+    /// has a positive TTL, and no second one is issued until it is applied. If a clearing checkpoint (TTL 0) is applied
+    /// first, the pending checkpoint therefore still follows in the log and sets the remaining TTL again.
     checkpointing: bool,
-    /// Seconds of pauses for which the lease was extended since its last renewal. Each pause is rounded up.
+    /// Total seconds by which the lease was extended since its last renewal to compensate for pauses of this member.
+    /// Each pause is rounded up.
     pause_credit_secs: u16,
     keys: Chain,
 }
@@ -184,9 +187,9 @@ impl Lessor {
         }
     }
 
-    /// Reads a lessor from its stored rows; not primary.
+    /// Restores a lessor from its stored rows. The new lessor is not primary.
     ///
-    /// The rows do not have the keys. The caller attaches every live key that has a lease.
+    /// The rows do not contain the attached keys. The caller must attach every live key that has a lease.
     ///
     /// # Errors
     /// [`RestoreError`] when a row is not a lease.
@@ -278,9 +281,9 @@ impl Lessor {
 
     /// Records that lease `id` has `remaining_ttl` seconds left, or 0 for the full TTL.
     ///
-    /// Only the next promotion uses it. Returns the row to store if `persist` is set (feature gate
-    /// LeaseCheckpointPersist, or a cluster version of at least 3.6). An unknown lease is no error, because the lease
-    /// may have been revoked since the proposal.
+    /// The value is used only at the next promotion. Returns the row to store if `persist` is set (feature gate
+    /// LeaseCheckpointPersist, or a cluster version of at least 3.6). An unknown lease is not an error, because the
+    /// lease may have been revoked since the proposal.
     pub fn checkpoint(
         &mut self,
         id: i64,
@@ -303,8 +306,9 @@ impl Lessor {
 
     /// Restarts the TTL of lease `id`.
     ///
-    /// The next leader would use an old checkpoint, so it must be cleared before the client gets the response. This is
-    /// done without the feature gate too; there, etcd renews the lease only by the TTL of the checkpoint.
+    /// The next leader would use a stale checkpoint, so any checkpoint must be cleared before the client receives the
+    /// response. This applies even if the feature gate is off. In that case, etcd instead renews the lease only for the
+    /// checkpointed TTL.
     ///
     /// # Errors
     /// [`RenewError`]. Each variant says what the caller has to do.
@@ -329,8 +333,8 @@ impl Lessor {
 
     /// Called when this member becomes leader. Every lease restarts with its full or checkpointed TTL.
     ///
-    /// Each gets `extend` more, one election timeout, because clients could not renew during the election. If there are
-    /// many leases, their expiries are spread over several seconds.
+    /// Each lease is also extended by `extend` (one election timeout), because clients could not renew during the
+    /// election. If there are many leases, their expiry times are spread over several seconds.
     pub fn promote(&mut self, now: Duration, extend: Duration) {
         self.demote();
         self.primary = true;
@@ -364,23 +368,23 @@ impl Lessor {
         }
     }
 
-    /// Sets the time for which renewals may have been delayed. All leases expire this much later.
+    /// Sets how long renewals may have been delayed. All leases expire later by this amount.
     pub fn set_expiry_delay(&mut self, delay: Duration) {
         self.expiry_delay = nanos(delay);
     }
 
-    /// Sets the time up to which renewals have been read. A lease with a later expiry does not expire yet. None: there
-    /// is no such limit.
+    /// Sets the time up to which incoming renewals have been read. A lease whose expiry time is later than this limit
+    /// does not expire yet. `None` removes the limit.
     pub fn set_expiry_limit(&mut self, limit: Option<Duration>) {
         self.expiry_limit = limit.map_or(FOREVER, nanos);
     }
 
     /// Records that this member is processing requests. Must be called at least twice a second.
     ///
-    /// A gap of a second or more counts as a pause, during which no client could renew; the clients may have been
-    /// paused too. A lease with less than half of its TTL left is extended by the length of the pause. The others will
-    /// be renewed in time anyway. No lease is extended beyond its TTL, and a lease that expired before the pause stays
-    /// expired.
+    /// A gap of a second or more between calls counts as a pause, during which no client could renew. The clients may
+    /// have been paused too. A lease with less than half of its TTL left is extended by the length of the pause. Leases
+    /// with more time left will be renewed in time anyway. No lease is extended beyond its TTL, and a lease that
+    /// expired before the pause stays expired.
     ///
     /// The extensions since a lease's last renewal are capped at its TTL. A dead client's lease therefore still expires
     /// on a machine that pauses repeatedly.
@@ -413,11 +417,13 @@ impl Lessor {
         nanos(now).saturating_sub(self.expiry_delay).min(self.expiry_limit).max(self.expiry_cutoff)
     }
 
-    /// At most `max` expired leases, earliest first, and fewer if they have many keys. The leader proposes to revoke them.
+    /// Returns up to `max` expired leases, earliest first, for the leader to revoke. Returns fewer if the leases have
+    /// many keys.
     ///
-    /// Returns a lease again only if it still exists after [`EXPIRED_RETRY_INTERVAL`]. The leader calls this every
-    /// [`crate::EXPIRY_PASS_INTERVAL`] with [`crate::EXPIRED_PER_PASS`]; if more are left, it calls again after
-    /// [`crate::FULL_PASS_INTERVAL`]. Costs O(result x log n). Empty unless primary.
+    /// A lease is returned again only if it still exists after [`EXPIRED_RETRY_INTERVAL`]. The leader calls this every
+    /// [`crate::EXPIRY_PASS_INTERVAL`], passing [`crate::EXPIRED_PER_PASS`] as `max`. If expired leases remain, the
+    /// leader calls again after [`crate::FULL_PASS_INTERVAL`]. The cost is O(log n) per returned lease. The result is
+    /// empty unless this lessor is primary.
     pub fn expired(&mut self, now: Duration, max: usize) -> Vec<i64> {
         let expiry_cutoff = self.expiry_cutoff(now);
         self.expiry_cutoff = expiry_cutoff;
@@ -474,7 +480,7 @@ impl Lessor {
         due
     }
 
-    /// Called for a due checkpoint that is not proposed. The next one of lease `id` is due after the interval.
+    /// Called when a due checkpoint is not proposed. The next checkpoint of lease `id` is due one interval later.
     pub fn skip_checkpoint(&mut self, id: i64, now: Duration) {
         let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.checkpointing) else {
             return;
@@ -514,9 +520,9 @@ impl Lessor {
         self.leases.get(&id).map_or(0, |lease| lease.keys.len())
     }
 
-    /// Returns the keys after `key` in the order of [`Self::keys_of`], for reading in batches. A key attached between
-    /// batches goes to the front and may be missed; no other key is. Returns `None` if `key` has been detached, because
-    /// its position is then unknown.
+    /// Returns the keys after `key` in the order of [`Self::keys_of`], for reading in batches. A key that is attached
+    /// between batches is inserted at the front and may be missed, but no other key is missed. Returns `None` if `key`
+    /// has been detached, because its position is then unknown.
     pub fn keys_after(&self, id: i64, key: &[u8]) -> Option<impl Iterator<Item = &Bytes>> {
         self.attached.iter_chain_after(key, id)
     }
@@ -627,7 +633,7 @@ fn nanos(time: Duration) -> u64 {
 
 fn after_seconds(start: u64, seconds: i64) -> u64 {
     let seconds = u64::try_from(seconds).unwrap_or(0);
-    // One below FOREVER: a primary's lease always has an expiry.
+    // Cap the result below `FOREVER`, because every lease of a primary lessor must have an expiry time.
     start.saturating_add(seconds.saturating_mul(NANOS_PER_SECOND)).min(FOREVER - 1)
 }
 

@@ -7,18 +7,18 @@
 //! start   -- restore(rows), then attach for every key that carries a lease
 //! ```
 //!
-//! Two kinds of state live here and must not be mixed. **Replicated**: id, granted TTL, checkpointed remaining TTL and
-//! attached keys; every member computes the same from the same log. **Local to the leader** (the *primary* lessor):
-//! when each lease expires. Expiry never changes replicated state by itself: the leader proposes a revoke, and apply
-//! executes that.
+//! The lessor holds two kinds of state, which must not be mixed. The **replicated** state consists of each lease's id,
+//! granted TTL, checkpointed remaining TTL and attached keys. Every member computes the same replicated state from the
+//! same log. The expiry times are **local to the leader**, whose lessor is called *primary*. Expiry never changes
+//! replicated state by itself: the leader proposes a revocation, which is then applied like any other entry.
 //!
 //! Invariants:
-//! - a key is attached to at most one lease, and that lease exists;
-//! - a lease is in the expiry queue exactly once while this lessor is primary, else never;
-//! - no iteration over a hash table reaches a caller, so equal logs give equal responses.
+//! - A key is attached to at most one lease, and that lease exists.
+//! - While this lessor is primary, each lease is in the expiry queue exactly once. Otherwise the queue is empty.
+//! - Responses never depend on the iteration order of a hash table, so equal logs produce equal responses.
 //!
-//! It reads no clock (`now` is an argument: time since some fixed start, from a clock that does not jump), writes no
-//! disk, deletes no keys from the store and picks no ids.
+//! The lessor does not read a clock, write to disk, delete keys from the store or choose lease ids. Callers pass `now`,
+//! which is the time since some fixed point on a monotonic clock.
 
 mod attached;
 mod lessor;
@@ -50,7 +50,8 @@ pub const FULL_PASS_INTERVAL: Duration = Duration::from_millis(5);
 /// limit is 1000). A put waits for at most one pass to be applied.
 pub const EXPIRED_PER_PASS: usize = 250;
 
-/// An expired lease that still exists after this time is returned again, because its revoke was lost.
+/// If an expired lease still exists after this time, its revocation is assumed to be lost, and the lease is reported as
+/// expired again.
 pub const EXPIRED_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Time between two checkpoints of one lease, as in etcd, see [`Options::checkpoints`].
@@ -59,13 +60,13 @@ pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The largest number of checkpoints in one proposal.
 pub const CHECKPOINTS_PER_PROPOSAL: usize = 1000;
 
-/// The smallest TTL that is granted, in seconds, from the raft timing of this member.
+/// Returns the minimum lease TTL in seconds, derived from this member's raft timing.
 ///
-/// One and a half election timeouts (counted in whole ticks), rounded up, so that a change of
-/// leader does not outlast a lease. 2 with etcd's defaults of 100 ms and 1000 ms.
+/// The minimum is one and a half election timeouts (counted in whole ticks), rounded up, so that a leader change does
+/// not outlast a lease. With etcd's defaults of 100 ms and 1000 ms, the result is 2.
 ///
 /// # Panics
-/// When `heartbeat` is zero; the configuration refuses that.
+/// If `heartbeat` is zero. Configuration validation rejects that value.
 pub fn min_ttl(heartbeat: Duration, election_timeout: Duration) -> i64 {
     assert!(!heartbeat.is_zero(), "the heartbeat interval was validated");
     let election_ticks = election_timeout.as_millis() / heartbeat.as_millis().max(1);

@@ -11,8 +11,8 @@ use super::outbox::{Events, Item, WakeList};
 use super::slab::{Id, Slab};
 use super::watcher::Watcher;
 
-/// Maximum number of previous values to read while delivering a revision. Each may need a disk read, which blocks apply
-/// and all watchers. A watcher that needs more is served by the catch-up thread.
+/// Maximum number of previous values to read while delivering a revision. Each value may need a disk read, which blocks
+/// apply and all watchers. A watcher that needs more values is served by the catch-up thread.
 pub(super) const PREV_KV_READS_MAX: usize = 1000;
 
 /// The watchers that receive events of a revision, each with its events. Reused across revisions to avoid allocation.
@@ -23,7 +23,7 @@ pub(super) struct Recipients {
     are_guarded: bool,
 }
 
-/// One watcher's events, as indexes into the revision. Usually there is only one.
+/// One watcher's events, as indexes into the revision's event list. Usually a watcher has only one event.
 #[derive(Debug)]
 struct Recipient {
     watcher: Id,
@@ -82,8 +82,8 @@ impl Recipients {
         forbidden
     }
 
-    /// Marks the events whose previous value a watcher needs. Returns whether they should be read ahead: there are some,
-    /// and no more than [`PREV_KV_READS_MAX`].
+    /// Marks the events whose previous value a watcher needs. Returns whether those values should be read ahead, which
+    /// is the case if there is at least one and there are no more than [`PREV_KV_READS_MAX`].
     pub(super) fn mark_previous(&self, events: &mut [Event<'_>], watchers: &Slab<Watcher>) -> bool {
         let wants = |recipient: &&Recipient| {
             watchers.get(recipient.watcher).is_some_and(|candidate| candidate.options.prev_kv)
@@ -195,7 +195,7 @@ impl Recipient {
 
 impl LastEvents {
     fn matches(&self, recipient: &Recipient, prev_kv: bool) -> bool {
-        // Two empty lists are not compared: their dangling pointers make memcmp slow (100 ns).
+        // Avoid comparing two empty lists, because their dangling pointers make memcmp slow (100 ns).
         let same =
             || self.more.is_empty() && recipient.more.is_empty() || self.more == recipient.more;
         self.prev_kv == prev_kv && self.first == recipient.first && same()

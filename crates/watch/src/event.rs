@@ -86,7 +86,7 @@ pub(super) fn record_key(record: &[u8]) -> &[u8] {
         .expect("a record begins with its key")
 }
 
-/// Whether the put created its key: then its create revision and its mod revision are the same.
+/// Returns whether the put created its key, which is the case if its create revision equals its mod revision.
 fn is_create(record: &Record) -> bool {
     if record.tombstone {
         return false;

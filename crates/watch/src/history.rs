@@ -13,14 +13,14 @@ use etched_mvcc::{Error, Reader, Record, RecordsError, Revision};
 pub trait EventStore: Send + Sync {
     /// The last compacted revision; 0 or less when there was none.
     ///
-    /// It changes before any record is removed. So a scan is complete if this revision, read after the scan, is not
-    /// above the start of the scan.
+    /// The compact revision advances before any record is removed. A scan is therefore complete if the compact
+    /// revision, read after the scan, is not above the scan's first revision.
     fn compact_revision(&self) -> i64;
 
-    /// Calls `visit` for each record whose main revision lies in `from..until`, in order, until it breaks. This
-    /// includes the records at the compacted revision itself, also deletions.
+    /// Calls `visit` for each record whose main revision lies in `from..until`, in order, until `visit` breaks. This
+    /// includes the records at the compact revision itself, even deletions.
     ///
-    /// `visit` does not call the history.
+    /// `visit` never calls back into this store.
     ///
     /// # Errors
     /// [`RecordsError`] if the disk fails.

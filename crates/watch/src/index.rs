@@ -49,7 +49,8 @@ impl<T: Copy> Index<T> {
         items.len() - 1
     }
 
-    /// Removes the item at `position` of its span. If another item has moved to this place, returns that item.
+    /// Removes the item at `position` in the span's list. If another item was moved into that position, returns the
+    /// moved item.
     pub(super) fn remove(&mut self, span: &Span, position: usize) -> Option<T> {
         let items = match span {
             Span::Key(key) => self.keys.get_mut(key),

@@ -1,12 +1,12 @@
 //! The watch hub, which tracks all watchers and the undelivered events of each stream.
 //!
 //! ```text
-//! apply ── notify(records) ──> Hub ──> Outbox of each concerned stream ──> poll_responses (caller)
-//!                               ^                     │ full                      │ capacity again
+//! apply ── notify(records) ──> Hub ──> Outbox of each affected stream ───> poll_responses (caller)
+//!                               ^                     │ full                      │ capacity freed
 //!                               │                     v                           v
-//!                            CatchUp::run <── unsynced watchers: past ones and slow ones
+//!                            CatchUp::run <── unsynced watchers: started at a past revision, or slow
 //!                               │
-//!                               └── EventStore::scan (the store; no lock held meanwhile)
+//!                               └── EventStore::scan (reads the store without holding the hub's lock)
 //! ```
 //! A watcher is *synced* if it has been offered every event up to the hub's revision. Otherwise it is *unsynced*, and
 //! has a cursor: the next revision that it has not been offered. Synced watchers are found by key, and cost nothing
@@ -15,10 +15,11 @@
 //!
 //! Invariants:
 //! 1. Each watcher is offered every matching event once, in revision order and in whole revisions.
-//! 2. All responses of a stream (created, canceled, events, progress) go through one queue. So a progress response
-//!    comes after all events up to its revision. Only responses to creations and cancellations may overtake events that
-//!    are queued in the reserve, a byte budget shared by all outboxes.
-//! 3. The hub's revision is the last one that was notified. All synced watchers have been offered its events.
+//! 2. All responses of a stream (created, canceled, events, progress) go through one queue, its outbox. A progress
+//!    response therefore follows all events up to its revision. The only reordering is that a create or cancel response
+//!    may overtake events that are queued in the reserve, an extra byte budget shared by all outboxes.
+//! 3. The hub's revision is the last revision reported to it. All synced watchers have been offered that revision's
+//!    events.
 //! 4. However the client behaves, the events in an outbox never exceed twice its limit plus two revisions. Responses to
 //!    the client's requests are not included, so the caller must check [`Stream::poll_capacity`] before reading the
 //!    next request. [`Hub::set_reserve`] adds capacity that all outboxes share, and [`Hub::enable_spill`] also limits

@@ -5,8 +5,8 @@
 //!                                            │ at the limit, with no reserve available: `offer` rejects
 //!                                            └ below half the limit, or reserve available: the reader notifies the hub
 //! ```
-//! The queue holds compact items. The reader turns them into responses, and splits those if the client asked for
-//! fragments. Lock order: hub, then outbox.
+//! The queue holds compact items. The reader (the task that polls for responses) turns the items into responses, and
+//! splits a response into fragments if the client requested that. Lock order: hub, then outbox.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ pub struct Limits {
     pub group: usize,
 }
 
-/// Tasks to wake, each with the group of its stream. There is one for each stream that was waiting.
+/// Tasks to wake, each paired with its stream's wake group. There is one entry for each stream that was waiting.
 #[derive(Debug, Default)]
 #[must_use = "streams wait until they are woken"]
 pub struct WakeList(Vec<(usize, Waker)>);
@@ -121,7 +121,7 @@ struct State {
     bytes: usize,
     /// The part of `bytes` that is above the limit.
     reserved: usize,
-    /// Whether `offer` has refused an item since the last creation or cancellation.
+    /// Whether `offer` has rejected an item since the last create or cancel response was queued.
     has_overflowed: bool,
     /// Number of responses queued since the reader last dequeued one.
     new_responses: usize,
@@ -165,9 +165,9 @@ impl Outbox {
         self.put(&mut self.state.lock(), item, wakes);
     }
 
-    /// Queues a create or cancel response ahead of the events that use the reserve. The Go client creates its watchers
-    /// sequentially, and would otherwise wait for each watcher's backlog. Events for the watcher `canceled` that would
-    /// follow the response are dropped.
+    /// Queues a create or cancel response ahead of the events that exceed the outbox's limit and so use the shared
+    /// reserve. The Go client creates its watchers sequentially, and would otherwise wait for each watcher's backlog.
+    /// If `canceled` holds a watch id, that watcher's events that would follow the response are dropped.
     pub(super) fn push_ahead(&self, item: Item, canceled: Option<i64>, wakes: &mut WakeList) {
         let mut state = self.state.lock();
         let position = state.position_ahead_of_reserve();
@@ -225,7 +225,7 @@ impl Outbox {
         self.catch_up_capacity(&self.state.lock())
     }
 
-    /// Whether the stream has fallen behind the writes, and the reserve can take more of its events.
+    /// Returns whether the stream has fallen behind the writes and the shared reserve has room for more of its events.
     pub(super) fn is_urgent(&self) -> bool {
         let state = self.state.lock();
         state.has_overflowed && self.has_reserve(&state)
@@ -241,8 +241,9 @@ impl Outbox {
         }
     }
 
-    /// Closes the stream. Queued responses can still be drained, but none can be added. Responses in the reserve are
-    /// dropped so that a slow client does not delay shutdown; the client receives them when it resumes.
+    /// Closes the stream. Queued responses can still be drained, but none can be added. Responses beyond the outbox's
+    /// limit (those in the shared reserve) are dropped, so that a slow client does not delay shutdown. The client
+    /// receives those events when it resumes its watch.
     pub(super) fn close(&self, wakes: &mut WakeList) {
         let mut state = self.state.lock();
         state.closed = true;
@@ -300,7 +301,8 @@ impl Outbox {
         Poll::Ready(())
     }
 
-    /// While any watcher waits for capacity, the others may not use the reserve. This lets the queue drain.
+    /// Returns whether the outbox rejects further events. While any watcher of the stream waits for capacity, the
+    /// stream's other watchers may not use the shared reserve. This lets the queue drain.
     fn is_full(&self, state: &State) -> bool {
         state.bytes >= self.limits.outbox_bytes.max(1)
             && (state.capacity_wanted || !self.has_reserve(state))
@@ -391,8 +393,8 @@ impl Outbox {
 }
 
 impl State {
-    /// Returns the earliest queue position after which every item uses the reserve and belongs to a single watcher. The
-    /// position never separates the fragments of a response.
+    /// Returns the earliest queue position after which every item is charged to the shared reserve and is addressed to
+    /// an individual watcher. The position never separates the fragments of a response.
     fn position_ahead_of_reserve(&self) -> usize {
         let mut position = self.queue.len();
         let mut bytes = 0;
@@ -408,7 +410,8 @@ impl State {
         position
     }
 
-    /// Whether the last queued item lies entirely in the reserve.
+    /// Returns whether the last queued item lies entirely beyond the outbox's limit, and so is charged to the shared
+    /// reserve.
     fn ends_in_reserve(&self) -> bool {
         self.queue.back().is_some_and(|item| item.cost() <= self.reserved)
     }
@@ -525,7 +528,7 @@ fn split(response: RawWatchResponse, limit: usize, out: &mut Vec<RawWatchRespons
     }
 }
 
-/// Puts events into the spill buffer, and returns their messages, each below `limit` bytes.
+/// Puts events into the spill buffer, and returns queue items for them. Each item is one message below `limit` bytes.
 fn make_spillable(
     spill_buffer: &SpillBuffer,
     watch_id: i64,
@@ -533,7 +536,7 @@ fn make_spillable(
     events: &[Bytes],
     limit: usize,
 ) -> impl Iterator<Item = Item> {
-    /// The header is not known yet. The fields before the events have at most this many bytes.
+    /// Upper bound on the size of the fields that precede the events. The actual header is not known yet.
     const HEAD_BYTES_MAX: usize = 64;
     let handle = spill_buffer.insert(events);
     let mut end = 0;

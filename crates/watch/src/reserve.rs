@@ -1,8 +1,8 @@
 //! A shared byte budget that lets outboxes exceed their individual limits.
 //!
 //! etcd queues 128 responses of any size per stream, each with up to 1,000 revisions, and a compaction does not affect
-//! those events. The reserve gives a slow client the same slack in bounded memory. Once it is exhausted, each outbox is
-//! held to its own limit.
+//! those events. This budget, called the reserve, gives a slow client the same slack in bounded memory. Once the
+//! reserve is exhausted, each outbox is held to its individual limit.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,8 +22,9 @@ impl Reserve {
         self.size.store(bytes, Relaxed);
     }
 
-    /// Whether an outbox with this many new responses may queue another. At least `part`, its current share, must
-    /// remain free, so that one client cannot take the whole reserve.
+    /// Returns whether an outbox may queue another response in the reserve. `responses` is the number queued since its
+    /// client last read one, and `part` is its current share of the reserve. More than `part` bytes must still be free,
+    /// so that one client cannot take the whole reserve.
     pub(super) fn has_capacity(&self, responses: usize, part: usize) -> bool {
         responses < RESPONSES_MAX && self.used.load(Relaxed) + part < self.size.load(Relaxed)
     }

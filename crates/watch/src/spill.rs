@@ -8,8 +8,8 @@
 //! the events can be moved to disk even while the message is being sent. Watchers that receive the same events share
 //! one entry.
 //!
-//! The catch-up spills responses before each round, so it reads no faster than memory becomes free. No thread waits for
-//! a client. Lock order: hub, outbox, spill buffer.
+//! The catch-up thread spills responses before each round, so it reads events no faster than memory is freed. No thread
+//! waits for a client. Lock order: hub, outbox, spill buffer.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -55,7 +55,8 @@ pub trait SpilledBytes: Debug + Send + Sync {
 pub struct SpillLimits {
     /// A response counts as large if it exceeds this value divided by the number of streams.
     pub outboxes: usize,
-    /// Above this, the oldest responses move to the [`SpillStore`]. If it is full, they stay in memory.
+    /// When large responses use more memory than this, the oldest are moved to the [`SpillStore`]. If that store is
+    /// full, they stay in memory.
     pub budget: usize,
 }
 
@@ -91,12 +92,12 @@ struct Entry {
     handle: Weak<Handle>,
 }
 
-/// Keeps a response in the spill buffer until it is dropped.
+/// A handle to a response in the spill buffer. Dropping the handle removes the response.
 #[derive(Debug)]
 pub(super) struct Handle {
     entries: Arc<Mutex<Entries>>,
     number: u64,
-    /// Set before the entry is removed.
+    /// The response's bytes in the spill store. Set before the in-memory entry is removed.
     spilled: OnceLock<Box<dyn SpilledBytes>>,
 }
 
@@ -196,8 +197,8 @@ impl Entry {
         self.length + self.events.len() * size_of::<(Bytes, usize)>()
     }
 
-    /// Copies part of the encoded response. A slice would keep the whole event in memory for as long as a connection
-    /// held it.
+    /// Copies part of the encoded response. Returning a slice instead would keep the whole event in memory for as long
+    /// as a connection held that slice.
     fn copy(&self, range: Range<usize>) -> Bytes {
         let first = self.starts.partition_point(|start| *start <= range.start) - 1;
         let mut skip = range.start - self.starts[first];

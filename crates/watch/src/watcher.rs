@@ -18,8 +18,8 @@ pub(super) struct Watcher {
     pub(super) span: Span,
     /// The start revision of the request; 0 for "from now".
     pub(super) start: i64,
-    /// For a watch without a start revision, the latest revision that the client may already have read. 0 if that is
-    /// not above the hub's revision.
+    /// For a watch without a start revision, the latest revision that the client may already have read. This is 0 if
+    /// that revision was not above the hub's revision when the watch was created.
     pub(super) seen: i64,
     pub(super) options: WatchOptions,
     /// Set if its user lacks read permission for some of its keys.
@@ -31,8 +31,8 @@ pub(super) struct Watcher {
     pub(super) recipient_position: usize,
     /// Whether to skip the next periodic progress response, because an event has just told the client the revision.
     pub(super) skips_progress: bool,
-    /// The client can tell from the queued responses that it has all events up to this revision. It never goes back,
-    /// and never exceeds the last revision that the hub was notified of.
+    /// The revision up to which the queued responses tell the client that it has all events. It never decreases, and
+    /// never exceeds the last revision reported to the hub.
     pub(super) reported: i64,
 }
 
@@ -81,7 +81,7 @@ pub(super) enum State {
 /// The position of an unsynced watcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Cursor {
-    /// The first revision not yet offered to the watcher. It never goes back, and is at most the hub's revision.
+    /// The first revision not yet offered to the watcher. It never decreases, and is at most the hub's revision.
     pub(super) next: i64,
     /// Position in the catch-up queue. The watcher moves to the back after each round that delivers events to it.
     pub(super) ticket: u64,
@@ -96,8 +96,8 @@ impl State {
     }
 }
 
-/// Unsynced watchers that can be served now, sorted by place in the queue and by revision. Each watcher in state
-/// [`State::Ready`] appears once in both orders, with its cursor.
+/// The unsynced watchers that can be served now, indexed both by queue position and by next revision. Each watcher in
+/// state [`State::Ready`] appears exactly once in each index, under its cursor.
 #[derive(Debug, Default)]
 pub(super) struct ReadyQueue {
     by_ticket: BTreeMap<(u64, Id), i64>,

@@ -493,7 +493,7 @@ fn a_clear_that_was_ahead_of_a_checkpoint_does_not_hide_it() {
     let due = START + CHECKPOINT_INTERVAL;
     lessor.checkpoint(1, 900, true, START);
     assert!(lessor.renew(1, due - secs(2)).unwrap().clear_checkpoint);
-    // The next checkpoint falls due before the clearing one commits, so it follows that one in the raft log.
+    // The next checkpoint becomes due before the clearing checkpoint commits, so it comes later in the raft log.
     assert_eq!(lessor.due_checkpoints(due, 10), [Checkpoint { id: 1, remaining_ttl: 998 }]);
     lessor.checkpoint(1, 0, true, due);
     assert!(lessor.renew(1, due).unwrap().clear_checkpoint, "998 is still to come");

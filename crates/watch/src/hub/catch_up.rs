@@ -1,17 +1,18 @@
 //! Brings unsynced watchers up to date.
 //!
 //! ```text
-//! begin (hub locked)   the first watcher in the queue, and all that are ready at later revisions nearby
+//! begin (hub locked)   select the first watcher in the queue, and the ready watchers at slightly later revisions
 //!        │
-//! read (no lock)       one scan for all of them: each takes whole revisions while its stream has capacity
+//! read (no lock)       scan once for all selected watchers; each accepts whole revisions while its stream has capacity
 //!        │
-//! finish (hub locked)  responses to the outboxes; watchers that read to the end also get the changes during the
-//!                      round, and are synced; the others go back into the queue or wait for capacity
+//! finish (hub locked)  queue the responses; watchers that reached the end also receive the changes made during the
+//!                      round and become synced; the rest return to the queue or wait for capacity
 //! ```
 //! A round is limited by its [`Budget`]. The hub is locked only at the start and end of a round, for a time that
 //! depends on the number of watchers, not on the number of records read. After a round, a watcher moves to the back of
-//! the queue. The exception is a watcher that received nothing because other watchers used up its stream's capacity. It
-//! keeps its position, so it precedes those watchers in the next round, which starts at its first event.
+//! the queue. The exception is a watcher that received nothing because other watchers used up its stream's capacity.
+//! Such a watcher keeps its position, so it is ahead of the other watchers in the next round, which starts at its first
+//! undelivered event.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -41,7 +42,8 @@ pub struct Budget {
     pub watchers: usize,
     /// Maximum number of records to read.
     pub records: usize,
-    /// Bytes of the records that match a watcher. The same limit applies separately to events with previous values.
+    /// Maximum total size of the records that match a watcher. The same limit applies separately to the events that
+    /// include previous values.
     pub bytes: usize,
     /// Byte budget for all streams together. Each stream gets an equal share, but at least `SHARE_MIN`. This bounds how
     /// long one round keeps the streams' threads busy.
@@ -61,8 +63,8 @@ pub struct RoundOutcome {
     pub worked: bool,
     /// Whether more work is ready, so that another round can run immediately.
     pub more: bool,
-    /// Whether every watcher in the round is alone in its stream, has fallen behind the writes, and is using the hub's
-    /// shared reserve of queue space. Pausing between rounds would increase their lag.
+    /// Whether every watcher in the round is the only watcher of its stream, has fallen behind the writes, and can
+    /// still queue events in the hub's shared reserve. Pausing between rounds would increase the lag of such watchers.
     pub is_urgent: bool,
     /// Streams that have something to send.
     pub wakes: WakeList,
@@ -416,7 +418,7 @@ impl ActiveRound {
     /// Assigns a record to the matching watchers, and returns false if there are none. `active` counts the watchers
     /// that the scan has reached and that have not stopped.
     fn distribute(&mut self, revision: Revision, record: &Record, active: &mut usize) -> bool {
-        // A restore that raises the revision writes a record without a key. It is not a change.
+        // A restore writes a record without a key to bump the revision. That record is not an event.
         if record.bytes.is_empty() {
             return false;
         }
@@ -474,14 +476,14 @@ impl RoundWatcher {
         true
     }
 
-    /// Returns the first revision not yet offered to this watcher. The round has read up to `until`, exclusive, which
-    /// with a small budget may be before the watcher's position.
+    /// Returns the first revision not yet offered to this watcher. `until` is the first revision that the round did not
+    /// read. With a small budget, `until` may be below the watcher's cursor.
     fn next_revision(&self, until: i64) -> i64 {
         self.stopped_at.unwrap_or(until).max(self.cursor.next)
     }
 
-    /// Builds responses from this watcher's events while its stream has capacity. Their sizes are not known earlier,
-    /// because a previous value can be much larger than the new one.
+    /// Builds responses from this watcher's events while its stream has capacity. The exact event sizes are not known
+    /// until this point, because a previous value can be much larger than the new value.
     fn build_responses(
         &mut self,
         events: &mut [Event<'_>],

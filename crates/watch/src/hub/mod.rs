@@ -72,11 +72,11 @@ struct Signal {
 /// Everything behind the hub's lock.
 #[derive(Debug)]
 pub(super) struct Inner {
-    /// Number of calls to [`Hub::lock`]. If it is unchanged, no watcher has changed.
+    /// Number of calls to [`Hub::lock`]. If this count has not changed, no watcher has changed either.
     lock_count: u64,
     /// The last revision reported to the hub. Never decreases.
     pub(super) current: i64,
-    /// The last compacted revision. It never goes back.
+    /// The compact revision. Never decreases.
     pub(super) compacted: i64,
     pub(super) watchers: Slab<Watcher>,
     pub(super) streams: Slab<StreamState>,
@@ -105,7 +105,8 @@ pub(super) struct StreamState {
     pub(super) parked: FxHashMap<Id, Cursor>,
     /// The unsynced watcher that delays the response to a progress request.
     progress_waits_for: Option<Id>,
-    /// Watchers that wait for [`Stream::report_compacted`]. None if the stream cancels them at once.
+    /// Watchers whose cancellation is deferred until [`Stream::report_compacted`]. `None` if the stream cancels
+    /// compacted watchers immediately.
     unreported: Option<Vec<Id>>,
 }
 
@@ -182,9 +183,9 @@ impl Hub {
 
     /// Reports applied changes: whole revisions in order, each above [`Hub::current_revision`].
     ///
-    /// Call this after readers of the store can see the changes, and before their requests are answered. Also call it
-    /// before [`Hub::notify_compacted`] for a later log entry. `history` is used to read previous values, but only if a synced
-    /// watcher wants `prev_kv` for that key.
+    /// Call this after the changes become visible to readers of the store, and before the write requests are answered.
+    /// It must also precede the call to [`Hub::notify_compacted`] for any later log entry. `history` is used to read
+    /// previous values, but only for keys on which a synced watcher has requested `prev_kv`.
     ///
     /// # Errors
     /// [`RecordsError`] if a previous value cannot be read. The process must stop then.
@@ -271,7 +272,7 @@ impl Hub {
         wakes
     }
 
-    /// Ends all streams and the catch-up. Streams that are opened later are closed at once.
+    /// Closes all streams and stops the catch-up thread. Streams that are opened later are closed immediately.
     pub fn close(&self) {
         let mut wakes = WakeList::default();
         {
@@ -346,8 +347,8 @@ impl Inner {
         self.recipients.gather(events, &mut self.watchers, |key, visit| synced.visit(key, visit));
     }
 
-    /// Delivers one revision to the watchers found by [`Self::gather`]. Watchers that cannot accept it become unsynced.
-    /// Returns whether any did.
+    /// Delivers one revision to the watchers found by [`Self::gather`]. Watchers that cannot accept the revision become
+    /// unsynced. Returns whether any watcher became unsynced.
     fn publish(
         &mut self,
         records: &[(Revision, Record)],
@@ -403,7 +404,8 @@ impl Inner {
         }
     }
 
-    /// Parks a watcher until its stream has capacity. The caller has already registered for that notification.
+    /// Parks a watcher until its stream has capacity. The caller must already have asked the outbox to report freed
+    /// capacity.
     pub(super) fn park_at(&mut self, id: Id, cursor: Cursor) {
         let watcher = self.watchers.get_mut(id).expect("a watcher to be parked exists");
         watcher.state = State::Parked(cursor);
@@ -453,8 +455,9 @@ impl Inner {
     fn cancel_denied(&mut self, id: Id, reason: &str, wakes: &mut WakeList) {
         let watcher = self.watchers.get(id).expect("a watcher to be canceled exists");
         watcher.outbox.push(self.cancellation(watcher.watch_id, reason), wakes);
-        // Go's client can panic if a progress response directly follows a cancellation that it did not request. So a
-        // waiting progress request is dropped, as etcd drops every request that it cannot answer at once.
+        // The Go client can panic if a progress response directly follows a cancellation that the client did not
+        // request. A pending progress request is therefore dropped. etcd likewise drops any progress request that it
+        // cannot answer immediately.
         let stream = self.streams.get_mut(watcher.stream).expect("a watcher has a stream");
         stream.progress_waits_for = None;
         self.remove_canceled(id, wakes);
@@ -507,7 +510,8 @@ impl Inner {
         self.streams.remove(id);
     }
 
-    /// Removes a watcher from the list of its present state.
+    /// Removes a watcher from the collection that corresponds to its state: the synced index, the ready queue or the
+    /// parked list.
     fn remove_from_list(&mut self, id: Id) {
         let Some(watcher) = self.watchers.get(id) else { return };
         match watcher.state {

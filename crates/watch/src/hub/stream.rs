@@ -40,7 +40,7 @@ pub struct Backlog {
     pub pending_events: usize,
 }
 
-/// Why a watch was not created. `Display` is the reason that the client gets.
+/// The reason why a watch was not created. The `Display` output is sent to the client as the cancel reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WatchCreateError {
     /// The start revision is below zero.
@@ -92,8 +92,9 @@ impl Stream {
         self.create_after(0, request)
     }
 
-    /// Like [`Self::create`], for a client that may have read the store at revision `seen`. Readers see a revision a
-    /// moment before the hub is notified. A watch without a start revision begins after `seen`.
+    /// Like [`Self::create`], for a client that may already have read the store at revision `seen`. That revision can
+    /// be ahead of the hub, because readers see a revision shortly before the hub is notified. A watch without a start
+    /// revision begins after `seen`.
     ///
     /// # Errors
     /// [`WatchCreateError`]. The stream stays open.
@@ -183,9 +184,9 @@ impl Stream {
         wakes.wake_all();
     }
 
-    /// Serves a progress request with one response for the whole stream. While a watcher is catching up, the response
-    /// waits for it, and further requests share that response. There is none if the stream has no watchers, or if a
-    /// watcher is compacted or waits for a later revision.
+    /// Serves a progress request with one response for the whole stream. If a watcher is catching up, the response is
+    /// delayed until that watcher is synced, and further requests share the same response. No response is sent if the
+    /// stream has no watchers, or if a watcher is compacted or is waiting for a future revision.
     pub fn progress(&self) {
         let mut wakes = WakeList::default();
         self.hub.lock().answer_progress(self.id, &mut wakes);
@@ -278,8 +279,8 @@ impl Stream {
         polled
     }
 
-    /// Like [`Self::poll_responses`], for [`Hub::open_stream_with_spill`]. A response in `last` comes after those in
-    /// `out`.
+    /// Like [`Self::poll_responses`], for a stream from [`Hub::open_stream_with_spill`]. If a response is stored in
+    /// `last`, it must be sent after the responses in `out`.
     pub fn poll_with_spill(
         &self,
         cx: &Context<'_>,
@@ -393,7 +394,8 @@ impl Inner {
         }
     }
 
-    /// Called when `watcher` has caught up or is canceled. A progress request may have waited for that.
+    /// Called when `watcher` has caught up or has been canceled. Retries any progress request that was waiting for this
+    /// watcher.
     pub(super) fn resume_progress(&mut self, stream: Id, watcher: Id, wakes: &mut WakeList) {
         if self.streams.get(stream).is_some_and(|own| own.progress_waits_for == Some(watcher)) {
             self.answer_progress(stream, wakes);
@@ -454,7 +456,7 @@ impl Inner {
 }
 
 impl super::StreamState {
-    /// Reserves the requested id. For 0, reserves the lowest id that was never used.
+    /// Claims the requested watch id. If `requested` is 0, claims the next automatic id that is not in use.
     fn claim_id(&mut self, requested: i64) -> Result<i64, WatchCreateError> {
         if requested != 0 {
             let taken = self.watchers.contains_key(&requested);
@@ -468,7 +470,8 @@ impl super::StreamState {
     }
 }
 
-/// Copies the keys, because the request's bytes are part of a much larger buffer.
+/// Returns the key range of a request. The keys are copied, because the request's bytes are slices of a much larger
+/// buffer.
 fn span_from_request(request: &WatchCreateRequest) -> Result<Span, WatchCreateError> {
     let key: &[u8] = if request.key.is_empty() { b"\0" } else { &request.key };
     let end = &request.range_end[..];

@@ -4,9 +4,9 @@
 //! and notifications, clients that read a part of their responses, and catch-up rounds with small limits. Other steps can
 //! also happen in the middle of a round.
 //!
-//! Each response is checked when its client reads it: events are exactly the next matching ones, in whole
-//! revisions, and come once; a progress response comes after all events up to its revision. In the end each client has
-//! all its events. If the test fails, it prints the seed, and `run(seed)` repeats the run.
+//! Each response is checked when its client reads it. The events must be exactly the next matching events, in whole
+//! revisions and without duplicates. A progress response must follow all events up to its revision. At the end, each
+//! client must have received all its events. A failing test prints the seed, and `run(seed)` repeats the run.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -470,8 +470,8 @@ impl Watched {
         changes[begin..].iter().map(|change| &**change).filter(wanted).collect()
     }
 
-    /// The changes up to a revision that the watcher still lacks. If a revision changes a key twice, a compaction at that
-    /// revision removes the first change without canceling the watcher, as in etcd.
+    /// Returns the changes up to `upto` that the watcher has not received yet. If a revision changes a key twice, a
+    /// compaction at that revision removes the first change without canceling the watcher, as in etcd.
     fn missing<'a>(&self, changes: &'a [Arc<Change>], upto: i64) -> Vec<&'a Change> {
         let is_replaced = |change: &Change| {
             let mut same = changes.iter().filter(|it| it.revision.main == change.revision.main);

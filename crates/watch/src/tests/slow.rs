@@ -211,8 +211,8 @@ fn a_watcher_canceled_or_dropped_while_a_round_reads_gets_nothing_more() {
     assert_eq!(server.hub.counters().watchers, 1);
 }
 
-/// etcd issues 16839 and 17529. A stream with many events must not block another stream, and a watcher must not block
-/// another one of the same stream.
+/// Covers etcd issues 16839 and 17529. A stream with many events must not block another stream, and a watcher must not
+/// block another watcher of the same stream.
 #[test]
 fn every_watcher_moves_on_while_others_never_catch_up() {
     let mut server = Server::new();
