@@ -55,7 +55,7 @@ pub enum Error {
     },
     /// The disk is full.
     #[error("no space left on the disk for database file {file}{}", if *.usable { "" } else {
-        ": its last write was cut short (the log holds every change)"
+        ": its last write was cut short (the WAL holds every change)"
     })]
     NoSpace {
         /// Path of the file.

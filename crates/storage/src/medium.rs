@@ -299,7 +299,7 @@ impl Medium for FileMedium {
         use rustix::fs::{FallocateFlags, fallocate};
         let file = OpenOptions::new().write(true).open(&self.main)?;
         if Some(file_id(&file.metadata()?)) != *lock(&self.current) {
-            return Err(io::Error::other("another file has its name"));
+            return Err(io::Error::other("its path refers to another file"));
         }
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         Ok(ranges

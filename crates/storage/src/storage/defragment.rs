@@ -279,7 +279,7 @@ impl Defragmentation<'_> {
         let view = storage.view();
         let journal = writer.take_journal();
         if !sync_log() {
-            let first = "the log has ended".to_owned();
+            let first = "the WAL could not be synced".to_owned();
             return Err(Error::Stopped { file: guard.file(), first });
         }
         let rest = RecordBatch::read(&view, self.from, usize::MAX)?;
