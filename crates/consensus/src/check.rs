@@ -12,7 +12,7 @@ use crate::convert::ConfChange;
 /// Upper bound on terms and indexes, so that sums of valid values cannot overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
-/// Longest context of a message. Contexts of etcd and etched have at most 24 bytes.
+/// Maximum length of a message's context. The contexts that etcd and etched create are at most 24 bytes long.
 pub(crate) const CONTEXT_BYTES_MAX: usize = 4 << 10;
 
 /// Maximum total size of the entries in one message. This is the limit of etcd's transport.
@@ -28,7 +28,7 @@ pub enum InvalidMessage {
     #[error("the message is for member {0:x}")]
     NotForMe(u64),
     /// The sender is missing, or is this member itself, which is allowed only for a proposal.
-    #[error("the message is said to come from {0:x}")]
+    #[error("the message has the invalid sender {0:x}")]
     Sender(u64),
     /// The response comes from a sender that is not a member.
     #[error("{0:x} is no member")]
@@ -36,14 +36,14 @@ pub enum InvalidMessage {
     /// The term is missing, too high, or set on a message type that carries none.
     #[error("a message of this type cannot have term {0}")]
     Term(u64),
-    /// An index is too high, or the indexes of the entries would be.
+    /// An index in the message is too high, or the indexes of its entries would become too high.
     #[error("index {0} cannot be")]
     Index(u64),
     /// The context or the entries are too long.
     #[error("{0} bytes are too many")]
     TooLong(usize),
     /// The message has fields that do not belong to its type.
-    #[error("the message has {0} that do not belong there")]
+    #[error("the message has {0}, which its type does not allow")]
     Foreign(&'static str),
     /// The number of entries is wrong for this type.
     #[error("the message has {0} entries")]
@@ -130,9 +130,10 @@ pub(crate) fn check(message: &Message, view: &NodeView) -> Result<MessageType, I
             require_leader(view)?;
         }
         MessageType::MsgReadIndexResp => check_read_context(message)?,
-        // A follower would forward it, and raft-rs panics on that because the message already has a term.
+        // A follower would forward this message, which makes raft-rs panic because the message already has a term.
         MessageType::MsgTransferLeader => require_leader(view)?,
-        // Vote requests are sent only after everything is on disk, so no genuine vote can arrive earlier.
+        // A candidate sends its vote requests only after its vote and entries are on disk, so no genuine vote can
+        // arrive before that.
         MessageType::MsgVoteResp if view.role == Role::Candidate && view.is_unsynced => {
             return Err(InvalidMessage::UnsolicitedVote);
         }
@@ -206,7 +207,7 @@ fn check_envelope(
 
 /// Checks that the entries follow `index` without gaps, and that their terms never decrease.
 fn check_append(message: &Message) -> Result<(), InvalidMessage> {
-    // In raft-rs, term 0 matches every index that the log does not have.
+    // raft-rs treats term 0 as a match for every index that is missing from the log.
     if (message.index() == 0) != (message.log_term() == 0) {
         return Err(InvalidMessage::Term(message.log_term()));
     }

@@ -23,20 +23,21 @@ use etched_wal::{Entry, EntryKind};
 pub(crate) struct Commits {
     /// The commit index on disk.
     saved: u64,
-    /// The commit index in the last append that was returned; `saved <= returned`.
+    /// The commit index in the last append that was handed to the caller. Invariant: `saved <= returned`.
     returned: u64,
     /// Index of the last entry that was added, or that the store already contains.
     last: u64,
     /// Index of the last membership change that had to wait.
     last_conf_change: u64,
-    /// Consecutive entries that end at `last`. The first one is a membership change.
+    /// The committed entries that are held back. They are consecutive, begin with a membership change, and end at index
+    /// `last`.
     waiting: VecDeque<Entry>,
     /// Ticks since the last append.
     idle_ticks: u32,
 }
 
 impl Commits {
-    /// `saved` is the commit index in the log on disk. The store has the entries up to `applied`.
+    /// Creates the tracker. `saved` is the commit index in the WAL, and `applied` is the database's applied index.
     pub(crate) fn new(saved: u64, applied: u64) -> Self {
         debug_assert!(applied <= saved, "entry {applied} is applied, but only {saved} committed");
         Self { saved, returned: saved, last: applied, ..Self::default() }

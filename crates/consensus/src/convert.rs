@@ -10,7 +10,7 @@ use raft::eraftpb;
 /// A decoded configuration change of one member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ConfChange {
-    /// Request id that the proposer waits for; 0 for the entries of a bootstrap.
+    /// The request id for which the proposer awaits a result. It is 0 in entries written by a bootstrap.
     pub id: u64,
     /// What happens to the member.
     pub kind: ConfChangeKind,
@@ -157,8 +157,8 @@ pub(crate) fn conf_state_to_raft(state: &raftpb::ConfState) -> eraftpb::ConfStat
     }
 }
 
-/// Converts the members and sorts them by id, as etcd does. In raft-rs, their order depends on the history of the
-/// process, so the stores of two members would differ.
+/// Converts the membership and sorts the members by id, as etcd does. In raft-rs, the order depends on the history of
+/// the process, so without sorting two members would store different bytes for the same membership.
 pub(crate) fn conf_state_from_raft(state: &eraftpb::ConfState) -> raftpb::ConfState {
     let sorted = |ids: &[u64]| {
         let mut ids = ids.to_vec();

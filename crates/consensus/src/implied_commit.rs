@@ -2,8 +2,8 @@
 //!
 //! A WAL write stores its entries first and its commit index last. After a torn write, the log can contain two
 //! membership changes above its commit index. The member would then campaign with the voters from before both changes,
-//! whose quorum need not overlap with a quorum of the current voters. However, a leader appends a change only after the
-//! previous one is committed.
+//! whose quorum need not overlap with a quorum of the current voters. However, a leader appends a membership change
+//! only after the previous change is committed, so the last change in a log proves that its predecessor is committed.
 
 use etched_wal::{Entry, EntryKind, HardState};
 
@@ -18,7 +18,7 @@ pub fn implied_hard_state(saved: HardState, entries: &[Entry]) -> Option<HardSta
     changes
         .find(|entry| ConfChange::decode(entry.data.clone()).is_ok_and(|change| change.id != 0))?;
     let committed = changes.next()?;
-    // The torn write may also have had a new term. This member has sent no vote in that term.
+    // The torn write may also have contained a new term. The local member has not sent a vote in that term.
     let vote = if committed.term > saved.term { 0 } else { saved.vote };
     Some(HardState { term: saved.term.max(committed.term), vote, commit: committed.index })
 }

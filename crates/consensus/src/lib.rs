@@ -5,21 +5,23 @@
 //! tick, step(message) ──┘  ^                ├─> committed entries, reads that may be answered (for the caller)
 //!                          └── persisted <──┴─> Append ──> Writer: the log and its sync
 //! ```
-//! [`Node`] owns raft-rs's state machine and the tail of the log in memory. Callers pass input to its functions, and
-//! get all results from [`Node::advance`] as an [`Output`]. This crate has no threads, no clock and no network.
-//! [`Writer`] owns the log on disk. It may run on another thread, while the node continues. A lone member has no other
-//! work during a write, so it writes at once ([`Node::advance_inline`]). No type of raft-rs leaves this crate, and all
-//! messages are etcd's.
+//! [`Node`] owns raft-rs's state machine and the in-memory tail of the log. Callers pass input to its methods, and
+//! collect all results from [`Node::advance`] as an [`Output`]. This crate has no threads, no clock and no network.
+//! [`Writer`] owns the WAL. The writer may run on another thread while the node continues. A single-member cluster has
+//! no other work to do during a write, so it writes synchronously ([`Node::advance_inline`]). The public API exposes no
+//! raft-rs types, and all messages use etcd's types.
 //!
 //! Invariants:
-//! 1. An entry is in [`Output::committed`] only after it is on disk here (and on a quorum).
-//! 2. Entries are returned in index order, each once, and none up to the index that the store had at the start.
-//! 3. Before a checkpoint at index A is made durable, [`Writer::sync_commit`] has put a hard state with
-//!    commit >= A on disk, so that a restart never finds a store that is ahead of its log.
+//! 1. An entry appears in [`Output::committed`] only after it is on the local disk (and on a quorum of disks).
+//! 2. Entries are returned in index order, and only once. Entries that the database had already applied at startup are
+//!    not returned.
+//! 3. Before a database checkpoint at index A is made durable, [`Writer::sync_commit`] has persisted a hard state with
+//!    commit >= A, so a restart never finds a database that is ahead of its WAL.
 //! 4. A message that promises something (a vote, an appended entry) is sent only after the promise is on disk.
-//! 5. A membership change is in [`Output::committed`] only when the log's commit index on disk covers it, so a restart
-//!    never begins with members from before it.
-//! 6. No message from outside reaches raft-rs unchecked ([`InvalidMessage`]), and no context of a read is used twice.
+//! 5. A membership change appears in [`Output::committed`] only after the commit index on disk covers it, so a
+//!    restarted member never reverts to the membership from before that change.
+//! 6. Every message from a peer is validated before it reaches raft-rs ([`InvalidMessage`]), and no ReadIndex context
+//!    is used twice.
 
 mod check;
 mod commits;
@@ -66,7 +68,7 @@ pub enum Error {
          replaced or lost its tail"
     )]
     StoreAheadOfLog {
-        /// Index that the store's checkpoint covers.
+        /// The index of the database's last checkpoint.
         applied: u64,
         /// Last index of the log.
         last: u64,

@@ -5,9 +5,9 @@
 //! [`Config::catch_up_entries`](crate::Config::catch_up_entries) and [`KEEP_BYTES_MAX`]. A single-member cluster
 //! retains none. A leader can retain more for a follower that is offline ([`Log::backlog_after`]).
 //!
-//! A follower that is further behind needs a snapshot. raft-rs requests it from [`Log`], which reports it as
-//! unavailable until the caller has created it. The entries after the snapshot are retained, in memory or in
-//! [`SpilledEntries`].
+//! A follower that is further behind needs a snapshot. raft-rs requests the snapshot from [`Log`], which reports
+//! "unavailable" until the caller has created the snapshot. The entries after the snapshot are retained, in memory or
+//! in [`SpilledEntries`].
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,7 +24,7 @@ pub(crate) const KEEP_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of entries that a leader retains for an offline follower. Each entry has a memory overhead beyond its
 /// payload.
 const BACKLOG_ENTRIES_MAX: u64 = 1_000_000;
-/// The entry buffer is not shrunk while its capacity is at most this.
+/// The entry buffer is shrunk only if its capacity exceeds this number of entries.
 const CAPACITY_MIN: usize = 1 << 16;
 
 /// Applied entries that must be retained for a follower that is offline or receiving a snapshot.
@@ -72,7 +72,7 @@ struct Snapshots {
 }
 
 impl Log {
-    /// A log whose first entry follows the one with this index and term.
+    /// Creates an empty log that continues after the entry with the given `index` and `term`.
     pub(crate) fn new(index: u64, term: u64, hard_state: HardState, conf_state: ConfState) -> Self {
         Self {
             first: index + 1,
@@ -127,8 +127,8 @@ impl Log {
         self.set_spill_above(None);
     }
 
-    /// Sets the index after which evicted entries are spilled. Drops the spilled entries if none of them is after
-    /// `index`.
+    /// Sets the index after which evicted entries are spilled. Drops the spilled entries if `index` is `None`, or if no
+    /// spilled entry has a higher index.
     pub(crate) fn set_spill_above(&mut self, index: Option<u64>) {
         self.spill_above = index;
         if index.is_none_or(|index| index + 1 >= self.first) {
@@ -145,7 +145,7 @@ impl Log {
         self.first + self.entries.len() as u64 - 1
     }
 
-    /// Appends entries; those at or above the first new index are replaced.
+    /// Appends `entries`, replacing any existing entries at or above the first new index.
     pub(crate) fn append(&mut self, entries: impl IntoIterator<Item = Entry>) {
         for entry in entries {
             assert!(
@@ -164,9 +164,10 @@ impl Log {
         }
     }
 
-    /// Returns the entries to retain for a follower whose log matches up to `matched`. Returns `None` if some of its
-    /// missing entries are already gone, because it then needs a snapshot anyway. A higher size limit may apply if the
-    /// follower is at most `keep` entries behind.
+    /// Returns the entries to retain for a follower whose log matches up to `matched`. Returns `None` if the backlog
+    /// exceeds its limits, or if some entries that the follower lacks have already been removed, in which case the
+    /// follower needs a snapshot anyway. A higher size limit may apply if the follower is at most `keep` entries
+    /// behind.
     pub(crate) fn backlog_after(&self, matched: u64, keep: usize) -> Option<RetainedEntries> {
         let lacked = self.last().saturating_sub(matched);
         let is_whole = matched + 1 >= self.first && lacked <= BACKLOG_ENTRIES_MAX;
@@ -205,7 +206,8 @@ impl Log {
         }
     }
 
-    /// Removes entries up to the applied index `upto`, while the log has more than `bytes_max`.
+    /// Removes the oldest entries until the log holds at most `bytes_max` bytes. Never removes entries after the
+    /// applied index `upto`.
     pub(crate) fn trim_to_bytes(&mut self, upto: u64, bytes_max: usize) {
         while self.first <= upto && self.bytes > bytes_max {
             self.set_spill_above(None);
@@ -289,7 +291,8 @@ impl raft::Storage for Log {
 
 /// Returns the first entry, and as many of the following ones as fit in `max_size`.
 fn up_to_size(entries: impl ExactSizeIterator<Item = Entry>, max_size: u64) -> Vec<Entry> {
-    /// Caps the preallocation: a follower can be a million entries behind, and few of them fit.
+    /// Caps the preallocation, because a follower can be a million entries behind while only a few entries fit in one
+    /// message.
     const RESERVED_MAX: usize = 1024;
     let mut out = Vec::with_capacity(entries.len().min(RESERVED_MAX));
     let mut size = 0;
@@ -308,7 +311,7 @@ fn bytes(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len()
 }
 
-/// Encoded size of an entry besides its data, roughly.
+/// Approximate encoded size of an entry, excluding its data.
 const ENTRY_OVERHEAD: u64 = 16;
 
 #[cfg(test)]

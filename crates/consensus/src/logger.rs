@@ -43,7 +43,7 @@ impl Drain for ToTracing {
         let id = self.id;
         let message = record.msg();
         match record.level() {
-            // raft-rs logs a line for each message, so disabled lines must cost nothing.
+            // raft-rs logs a line for each raft message, so a disabled log level must cost nothing.
             Level::Debug | Level::Trace => tracing::debug!(target: "raft", "{id:x} {message}"),
             level => {
                 for line in lines(id, record) {
@@ -64,7 +64,7 @@ pub(crate) fn logger(id: u64) -> Logger {
     Logger::root(ToTracing { id }, slog::o!())
 }
 
-/// Logs the state of a member at its start.
+/// Logs the member's raft state at startup.
 pub(crate) fn started<S: Storage>(raft: &Raft<S>) {
     let peers: Vec<String> =
         voters(&raft.prs().conf().to_conf_state()).iter().map(|id| format!("{id:x}")).collect();
@@ -156,7 +156,7 @@ fn own_vote_lines(text: &str, own: &str, term: &str) -> Vec<String> {
     ]
 }
 
-/// One line for each member that gets a vote request.
+/// Returns one log line for each recipient of a vote request.
 fn vote_request_lines(fields: &Fields) -> Vec<String> {
     let asked = fields.get("to");
     let ids = asked.trim_matches(['[', ']']).split(", ").filter(|id| !id.is_empty());

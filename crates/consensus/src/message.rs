@@ -8,9 +8,10 @@
 //! committed membership change even from a member that can no longer lead. The term travels in a field that votes do
 //! not use: `rejectHint` in a request, `logTerm` in a response. etcd ignores both.
 //!
-//! Heartbeats and their responses can carry a mark in the lowest bit of `rejectHint`, which etcd also ignores. A marked
-//! heartbeat means that the leader binds proposals to its term. A marked response means that the follower avoids
-//! leadership. The higher bits of a heartbeat hold the last index replicated to all members.
+//! Heartbeats and their responses can carry a flag, called the mark, in the lowest bit of `rejectHint`, which etcd also
+//! ignores. A marked heartbeat means that the leader supports proposals that are bound to its term. A marked response
+//! means that the follower avoids leadership. In a heartbeat, the higher bits of `rejectHint` hold the last index
+//! replicated to all members.
 //!
 //! A leader looking for a successor puts a timestamp in the `index` of its heartbeats. A follower that could lead
 //! echoes the timestamp, and puts its tick delay in the bits above the mark. Both values are in milliseconds, and etcd
@@ -88,7 +89,7 @@ pub(crate) fn to_wire(mut message: eraftpb::Message) -> raftpb::Message {
     }
 }
 
-/// Converts a checked message for raft-rs. None for a message that [`check`](crate::check) refuses.
+/// Converts a validated message to the raft-rs type. Returns `None` for a message that [`check`](crate::check) rejects.
 pub(crate) fn from_wire(message: raftpb::Message) -> Option<eraftpb::Message> {
     use eraftpb::MessageType as Type;
     let kind = match message.r#type() {
@@ -161,7 +162,7 @@ pub(crate) const fn set_offer_request(heartbeat: &mut eraftpb::Message, now: Dur
     heartbeat.index = now.as_millis() as u64;
 }
 
-/// The offer in a response to a heartbeat.
+/// Returns the leadership offer in a heartbeat response, if there is one.
 pub(crate) fn offer(response: &eraftpb::Message) -> Option<LeadershipOffer> {
     let lateness = Duration::from_millis(response.reject_hint >> 1);
     Some(LeadershipOffer { requested_at: offer_request(response)?, lateness })

@@ -45,7 +45,7 @@ impl ReadContexts {
         Self { member, boot, counter: 0, peer_contexts, postponed, term: 0 }
     }
 
-    /// Makes a request for a read, with a new id.
+    /// Creates a ReadIndex request with a new id, and returns the id and the request.
     pub(crate) fn new_request(&mut self) -> (u64, eraftpb::Message) {
         self.counter += 1;
         let mut context = Vec::with_capacity(24);
@@ -88,7 +88,8 @@ impl ReadContexts {
         std::mem::take(&mut self.postponed)
     }
 
-    /// Sets the term in which this member is the leader, or 0. Forgets the reads of other terms, as raft-rs does.
+    /// Sets the term in which the local member is the leader, or 0 if it is not the leader. Discards the pending reads
+    /// of other terms, as raft-rs does.
     pub(crate) fn set_leader_term(&mut self, term: u64) {
         if self.term != term {
             self.term = term;
@@ -97,7 +98,7 @@ impl ReadContexts {
         }
     }
 
-    /// Restores the peer's context in a response to it.
+    /// Restores a peer's original context in the ReadIndex response to that peer.
     pub(crate) fn restore_context(&mut self, message: &mut eraftpb::Message) {
         let Some(entry) = message.mut_entries().first_mut() else { return };
         if let Some(theirs) = self.id(&entry.data).and_then(|id| self.peer_contexts.remove(&id)) {

@@ -9,8 +9,9 @@
 //! messages that promise nothing, such as forwarded proposals and reads. Heartbeat responses are also sent immediately
 //! unless a term, vote or snapshot is waiting to be synced, so that a slow disk does not cause an election.
 //!
-//! This differs from raft-rs, which delays all follower messages and sends all leader messages immediately. It does so
-//! even for a sole voter whose new term is not on disk, which could lead the same term again after a crash.
+//! This differs from raft-rs, which delays all follower messages and sends all leader messages immediately. raft-rs
+//! sends them even for a sole voter whose new term is not on disk yet, although that voter could lead the same term
+//! again after a crash.
 
 use etched_wal::disk::Disk;
 use etched_wal::{Entry, SnapshotMark};
@@ -23,8 +24,8 @@ use crate::writer::{Append, Writer};
 use crate::{Error, message};
 
 impl Node {
-    /// Returns the results of the input so far. The caller must write the appends in the order of the calls. While it
-    /// writes, the node accepts ticks, messages and proposals.
+    /// Returns the results of all input so far. The caller must write the appends in the order in which they are
+    /// returned. While a write is in progress, the node still accepts ticks, messages and proposals.
     pub fn advance(&mut self) -> Output {
         let mut output = self.begin_output();
         self.resume_replication();
@@ -54,7 +55,8 @@ impl Node {
         output
     }
 
-    /// Reports that the append of this number and all earlier ones are on disk. [`Self::advance`] returns the results.
+    /// Reports that append `number` and all earlier appends are on disk. The next [`Self::advance`] returns the
+    /// results.
     pub fn persisted(&mut self, number: u64) {
         assert!(number <= self.appends, "append {number} was never returned");
         let mut ready = None;
@@ -65,29 +67,29 @@ impl Node {
         }
         let Some(ready) = ready else { return };
         self.stall.on_persisted(self.now);
-        // An entry may have been replaced by another one and then restored, with the same index and term. While a
-        // replacing append waits for the disk, raft-rs would mistake the restored entry for the old one on disk, which
-        // is about to be overwritten.
+        // An entry may have been overwritten and then appended again with its original index and term. While the
+        // overwriting append is pending, raft-rs would mistake the original copy on disk for the new copy, although the
+        // original is about to be overwritten. So do not report progress to raft-rs during that time.
         if !self.unsynced.iter().any(|append| append.replaces) {
             self.raw.on_persist_ready(ready);
         }
         self.after_step();
     }
 
-    /// Whether to call [`Self::advance_inline`] instead of [`Self::advance`]. This holds in a single-member cluster,
-    /// which has no other work during a write, if no earlier append is pending.
+    /// Whether the caller should use [`Self::advance_inline`] instead of [`Self::advance`]. This is true if no append
+    /// is pending and the cluster has a single member, which has no other work to do during a write.
     pub fn syncs_inline(&self) -> bool {
         self.is_alone() && self.unsynced.is_empty()
     }
 
-    /// As [`Self::advance`], but writes the log itself, with one write and one sync. The new entries are committed with
-    /// that, and are returned at once.
+    /// Like [`Self::advance`], but writes the WAL synchronously, with one write and one fsync. That commits the new
+    /// entries, so the same call returns them.
     ///
     /// # Errors
     /// [`Error::Wal`] when the log could not be written: the process must stop.
     ///
     /// # Panics
-    /// If the member is not alone, see [`Self::syncs_inline`].
+    /// Panics unless [`Self::syncs_inline`] returns true.
     pub fn advance_inline<D: Disk>(&mut self, writer: &mut Writer<D>) -> Result<Output, Error> {
         assert!(self.syncs_inline(), "only a lone member waits for its disk");
         let mut output = self.begin_output();
@@ -129,12 +131,12 @@ impl Node {
     fn begin_output(&mut self) -> Output {
         if self.is_leader() && self.committed_in_term() {
             for message in self.reads.take_postponed() {
-                // raft-rs returns no error here. A message that cannot be sent is lost.
+                // raft-rs never returns an error from this call. If the message cannot be sent, it is dropped.
                 let _ = self.raw.raft.step(message);
             }
         }
-        // Return the snapshot only after raft-rs knows that it is on disk (see `persisted`), because the caller applies
-        // it immediately.
+        // Return the snapshot only after raft-rs has been told that the snapshot is on disk (see `persisted`), because
+        // the caller applies the snapshot immediately.
         let persisted = self.raw.raft.raft_log.persisted;
         let snapshot = self.installed.take_if(|mark| mark.index <= persisted);
         let mut output = Output { snapshot, ..Output::default() };
@@ -258,14 +260,14 @@ impl Node {
         }
     }
 
-    /// Keeps a message until the append of this number is on disk. If an equivalent message waits for the same append,
-    /// only one of them is kept: a leader repeats its requests to a follower whose disk hangs, and the responses would
-    /// pile up.
+    /// Holds `message` back until append `number` is on disk. If an equivalent message is waiting for the same append,
+    /// only one of the two is kept. Otherwise the responses would pile up on a follower whose disk hangs, because the
+    /// leader repeats its requests.
     fn hold(&mut self, number: u64, message: eraftpb::Message) {
         let mut same =
             self.held_messages.iter_mut().rev().take_while(|(other, _)| *other == number);
         match same.find(|(_, held)| is_superseded_by(held, &message)) {
-            // This response is for an old append, and the held one already acknowledges more.
+            // The new response is for an old append, and the held response already acknowledges a higher index.
             Some((_, held)) if !message.reject && message.index < held.index => {}
             Some((_, held)) => *held = message,
             None => self.held_messages.push_back((number, message)),
@@ -290,8 +292,8 @@ impl Node {
     }
 }
 
-/// Removes appends without entries if an append with entries follows for the same follower. The later one has the
-/// commit index too.
+/// Removes each empty append that is followed by an append with entries to the same follower. The later append carries
+/// the commit index too.
 fn drop_redundant_appends(messages: &mut Vec<eraftpb::Message>) {
     let mut followed: Vec<(u64, u64)> = Vec::new();
     for at in (0..messages.len()).rev() {
@@ -309,8 +311,9 @@ fn drop_redundant_appends(messages: &mut Vec<eraftpb::Message>) {
     }
 }
 
-/// Whether `message` supersedes `held`, provided that its index is not lower. A heartbeat response that acknowledges a
-/// read also acknowledges all earlier reads, so a response without a read must not replace it.
+/// Whether `message` supersedes `held`, provided that the index of `message` is not lower. A heartbeat response that
+/// acknowledges a read also acknowledges all earlier reads, so it must not be replaced by a response that acknowledges
+/// no read.
 fn is_superseded_by(held: &eraftpb::Message, message: &eraftpb::Message) -> bool {
     let about = |message: &eraftpb::Message| {
         let has_read = !message.context.is_empty();

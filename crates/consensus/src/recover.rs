@@ -36,9 +36,9 @@ pub fn keep_committed<E>(
     Ok(())
 }
 
-/// Makes the entries after which member `id` is the only member. They are committed, and replace all uncommitted
-/// entries of the log. `members` are the members after the last committed entry, without `id` if that is a learner. If
-/// `id` is not among them, it is added with `context` as its [`ConfChange::context`].
+/// Creates the membership changes that leave member `id` as the only member. The new entries are committed, and replace
+/// all uncommitted entries in the log. `members` is the membership after the last committed entry, and must omit `id`
+/// if that member is a learner. If `id` is not in `members`, it is added with `context` as its [`ConfChange::context`].
 ///
 /// Returns the entries to append, and the hard state to save after them.
 pub fn force_new_cluster(

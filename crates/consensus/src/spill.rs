@@ -1,15 +1,15 @@
 //! Applied entries that a follower needs after its snapshot, but that do not fit in memory.
 //!
-//! Without them the follower would need another snapshot, which takes just as long, and it would never catch up.
-//! [`SpilledEntries`] tracks their indexes and terms. The payloads are stored behind the [`Spill`] trait, because this
-//! crate has no threads.
+//! Without these entries the follower would need another snapshot, which takes just as long, so the follower would
+//! never catch up. [`SpilledEntries`] tracks the indexes and terms of the entries. The payloads are stored behind the
+//! [`Spill`] trait, because this crate has no threads.
 
 use std::fmt::Debug;
 use std::task::Poll;
 
 use etched_wal::Entry;
 
-/// Keeps consecutive entries outside of memory. No method may wait for a disk.
+/// Stores consecutive entries outside of memory. No method may block on disk I/O.
 pub trait Spill: Debug + Send {
     /// Appends an entry. Returns false if the spill has failed, or has no space.
     fn push(&mut self, entry: Entry) -> bool;
@@ -18,7 +18,7 @@ pub trait Spill: Debug + Send {
     /// The caller must poll again while the read is pending.
     fn read(&self, index: u64) -> Poll<Option<Vec<Entry>>>;
 
-    /// Drops all entries, and forgets a failure.
+    /// Drops all entries, and resets any failure state.
     fn clear(&mut self);
 }
 
@@ -26,7 +26,8 @@ pub trait Spill: Debug + Send {
 #[derive(Debug, Default)]
 pub(crate) struct SpilledEntries {
     pub(crate) spill: Option<Box<dyn Spill>>,
-    /// Index and term of the entry before the first one, and of each entry that begins a term. Empty without entries.
+    /// The index and term of the entry that precedes the first spilled entry, followed by those of each entry that
+    /// begins a new term. Empty if nothing is spilled.
     terms: Vec<(u64, u64)>,
 }
 

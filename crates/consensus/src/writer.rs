@@ -3,7 +3,7 @@
 //! ```text
 //! Node::advance ──> Append ──(log thread, or at once)──> Writer::write ──> Node::persisted(number)
 //! ```
-//! This file decides nothing about raft.
+//! This module contains no raft logic.
 
 use etched_failpoints::{Failpoint, hit};
 use etched_wal::disk::Disk;
@@ -14,13 +14,13 @@ use crate::Error;
 /// A WAL write that the node is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
-    /// Increasing number for [`Node::persisted`](crate::Node::persisted).
+    /// The sequence number to pass to [`Node::persisted`](crate::Node::persisted) once this append is on disk.
     pub number: u64,
     /// A snapshot that replaces the log. `entries` follow it.
     pub snapshot: Option<SnapshotMark>,
     /// Term, vote and commit index after this append.
     pub hard_state: HardState,
-    /// New entries. They replace all earlier ones from the first new index on.
+    /// The new entries. They replace any existing entries at or above the first new index.
     pub entries: Vec<Entry>,
 }
 
@@ -64,7 +64,7 @@ pub fn mark_to_open_at(
 #[derive(Debug)]
 pub struct Writer<D: Disk> {
     wal: Wal<D>,
-    /// The last hard state in the WAL. Its term and commit index never go back.
+    /// The last hard state in the WAL. Its term and commit index never decrease.
     saved: HardState,
     /// Checkpoints that the WAL still covers, in ascending order.
     checkpoints: Vec<Checkpoint>,
@@ -74,18 +74,18 @@ pub struct Writer<D: Disk> {
 #[derive(Debug)]
 struct Checkpoint {
     index: u64,
-    /// The bytes that had been appended to the WAL at that time.
+    /// The total number of bytes that had been appended to the WAL at the time of the checkpoint.
     wal_bytes: u64,
 }
 
 /// Limit on the WAL bytes retained for slow followers, regardless of the number of entries.
 const RETAINED_BYTES_MAX: u64 = 64 << 20;
-/// The retained log is also limited to the free space divided by this. A follower that is further behind gets a
-/// snapshot.
+/// The WAL bytes retained for slow followers are also limited to the free disk space divided by this value. A follower
+/// that is further behind is sent a snapshot.
 const RETAINED_SPACE_DIVISOR: u64 = 4;
 
 impl<D: Disk> Writer<D> {
-    /// The writer of a log whose last hard state is `saved`.
+    /// Creates the writer for a WAL whose last hard state is `saved`.
     pub fn new(wal: Wal<D>, saved: HardState) -> Self {
         Self { wal, saved, checkpoints: Vec::new() }
     }
@@ -146,8 +146,8 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// Makes a commit index of at least `applied` durable. The caller needs this before a checkpoint at `applied`
-    /// becomes durable, and after it has written all appends up to that index.
+    /// Makes a commit index of at least `applied` durable. The caller must call this method after it has written all
+    /// appends up to `applied`, and before a checkpoint at `applied` becomes durable.
     ///
     /// # Errors
     /// [`Error::Wal`] as for [`Self::write`].
@@ -162,8 +162,8 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// Called after a durable checkpoint at `mark`. Removes segments of the log, but keeps `kept` entries before the
-    /// mark for slow followers, up to 64 MiB, or less on a small volume.
+    /// Records a durable database checkpoint at `mark`, and removes the WAL segments that are no longer needed. Retains
+    /// `kept` entries before `mark` for slow followers, up to 64 MiB, or less on a small volume.
     ///
     /// # Errors
     /// [`Error::Wal`] as for [`Self::write`].
@@ -201,7 +201,7 @@ impl<D: Disk> Writer<D> {
         Ok(())
     }
 
-    /// Waits for the removal of the segments that [`Self::checkpointed`] released. Their space is free then.
+    /// Waits until the segments released by [`Self::checkpointed`] have been removed and their space is free.
     ///
     /// # Errors
     /// [`Error::Wal`].
@@ -209,11 +209,11 @@ impl<D: Disk> Writer<D> {
         Ok(self.wal.finish_removal()?)
     }
 
-    /// Reserves disk space for the log's next segment, unless that is done. `largest` is the size of the largest
+    /// Preallocates the next WAL segment, unless it is already preallocated. `largest` is the size of the largest
     /// possible write.
     ///
     /// # Errors
-    /// [`Error::Wal`] if there is no space. The log can still be written to the end of the current segment.
+    /// [`Error::Wal`] if the disk is full. Writes can still continue until the current segment is full.
     pub fn reserve(&mut self, largest: u64) -> Result<(), Error> {
         Ok(self.wal.reserve_next(largest)?)
     }
@@ -228,7 +228,7 @@ impl<D: Disk> Writer<D> {
         self.wal.take_times(times);
     }
 
-    /// Writes and syncs the rest of the log, and frees the space of its next segment.
+    /// Writes and fsyncs any buffered records, and removes the preallocated next segment.
     ///
     /// # Errors
     /// [`Error::Wal`].

@@ -102,7 +102,8 @@ fn heartbeats_are_not_answered_while_a_term_waits_for_the_disk() {
     assert_eq!(filter_by_type(&group.at(2).drain(), MessageType::MsgHeartbeatResp).len(), 1);
 }
 
-/// Each heartbeat response triggers another append, which the follower must not acknowledge until it is on disk.
+/// Each heartbeat response triggers another append, which the follower must not acknowledge until the entries are on
+/// disk.
 #[test]
 fn a_follower_whose_disk_hangs_does_not_pile_up_answers_and_still_says_how_far_it_is() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
@@ -147,7 +148,7 @@ fn a_member_whose_new_term_waits_for_the_disk_keeps_the_last_read_it_has_to_ackn
     assert_eq!(contexts, [b"".as_slice(), b"two"]);
 }
 
-/// Otherwise, after a crash, the member could lead the same term a second time.
+/// If the voter sent messages before its term is on disk, it could lead the same term a second time after a crash.
 #[test]
 fn a_sole_voter_with_a_learner_says_nothing_in_a_term_that_is_not_on_disk() {
     let mut group = Group::default();
@@ -200,7 +201,8 @@ fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
     assert_eq!(group.at(2).texts(), ["late"]);
 }
 
-/// Once the disk recovers, each additional term would be sent and would depose the current leader.
+/// If the member kept raising its term, it would send those terms once its disk recovers, and depose the current
+/// leader.
 #[test]
 fn a_member_whose_disk_hangs_raises_its_term_once() {
     let mut group = Group::new(&[1, 2, 3]);
@@ -218,7 +220,8 @@ fn a_member_whose_disk_hangs_raises_its_term_once() {
     assert_eq!(group.elect(&[1]), 1);
 }
 
-/// Between the two writes, the disk holds a different entry at that index, which would survive a crash.
+/// An entry is overwritten and then appended again. Between these two writes, the disk holds a different entry at that
+/// index, which would survive a crash.
 #[test]
 fn an_entry_that_was_replaced_and_came_back_is_on_disk_only_when_it_is_there_again() {
     let mut group = Group::new(&[1, 2, 3]);

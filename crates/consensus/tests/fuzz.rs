@@ -23,8 +23,8 @@ fn fuzzed_changes_of_members_read_back() {
         context: Bytes::from_static(b"{\"id\":7}"),
     };
     let seeds = [change.encode(), Bytes::from_static(b"\x10\x00\x18\x05")];
-    // Load the schema up front. It is otherwise loaded on the first unusual change, and that input would be blamed for
-    // the cost.
+    // Load the schema up front. Otherwise the first unusual input would load it, and the fuzzer would attribute the
+    // cost to that input.
     Schema::get();
     let target = Target::new(env!("CARGO_MANIFEST_DIR"), "changes");
     target.seeds(seeds.map(|bytes| bytes.to_vec())).run(|input| {

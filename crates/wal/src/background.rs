@@ -1,10 +1,10 @@
 //! Creates the next segment of the log and removes old ones, on background threads.
 //!
-//! Both can take long on a busy file system, and the writer would have to wait.
-//! [`Options::background_threads`](crate::Options::background_threads) switches these threads off.
+//! Both operations can take a long time on a busy file system, and would otherwise block the writer.
+//! [`Options::background_threads`](crate::Options::background_threads) controls whether these threads are used.
 //!
-//! Invariant: at most one thread creates and at most one removes segments. So the oldest segments are removed first,
-//! and the log never has a gap.
+//! Invariant: at most one thread creates segments, and at most one thread removes them. The oldest segments are
+//! therefore removed first, and the log never has a gap.
 
 use std::io::ErrorKind;
 use std::panic::resume_unwind;
@@ -17,8 +17,8 @@ use crate::disk::{Disk, DiskFile as _, OpenMode};
 use crate::options::Options;
 use crate::segment::Segment;
 
-/// A background thread and its result. Dropping it waits for the thread to end, because another process may open the
-/// directory after that.
+/// A background thread and its result. Dropping this value joins the thread, because another process may open the WAL
+/// directory right afterwards.
 #[derive(Debug)]
 pub(crate) struct BackgroundTask<T>(Option<JoinHandle<Result<T, Error>>>);
 
@@ -72,7 +72,8 @@ impl<F: Send + 'static> NextSegment<F> {
             return;
         }
         if !options.background_threads {
-            // The next attempt returns the error: when the segment is needed, or when the caller asks for it.
+            // Ignore an error here. The next attempt reports it, either when the segment is needed or when the caller
+            // requests the preallocation.
             let _ = self.reserve(disk, path, options);
             return;
         }
@@ -113,7 +114,7 @@ impl<F: Send + 'static> NextSegment<F> {
         Ok(())
     }
 
-    /// The reserved file.
+    /// Takes the preallocated segment, if it is ready.
     pub(crate) fn take(&mut self) -> Option<ReservedSegment<F>> {
         match std::mem::take(self) {
             Self::Ready(file) => Some(file),
@@ -202,10 +203,11 @@ fn remove<D: Disk>(
         }
     }
     if options.sync {
-        // Sync the directory first, so that a truncated segment cannot reappear after a crash.
+        // Sync the directory before `free_in_steps` truncates the files, so that a truncated segment cannot reappear
+        // after a crash.
         disk.sync_dir(&dir).map_err(|error| Error::io("sync", &dir, error))?;
         for file in segments.into_iter().filter_map(|segment| segment.file) {
-            // After an error, the system frees the space all at once.
+            // If this fails, the operating system frees the remaining space in one step when the file is closed.
             let _ = file.free_in_steps();
         }
     }

@@ -12,11 +12,11 @@ use crate::segment::{self, Segment, SegmentName, exists};
 /// on a full disk even though the next segment is preallocated.
 const LAST_WRITE_BYTES: u64 = 1 << 20;
 
-/// The minimum segment length is 1/n of the configured length.
+/// The minimum segment length is the configured length divided by this value.
 const MIN_SEGMENT_DIVISOR: u64 = 16;
 
-/// A segment takes at most 1/n of the free space, subject to the minimum length. This keeps nearly empty segments from
-/// filling a small volume that the database file also needs.
+/// A segment occupies at most the free space divided by this value, subject to the minimum length. This prevents nearly
+/// empty segments from filling a small volume that the database file also needs.
 const FREE_SPACE_DIVISOR: u64 = 8;
 
 /// Name of a log's first segment.
@@ -36,7 +36,8 @@ pub(crate) fn first_segment<D: Disk>(
     head: &[u8],
     options: &Options,
 ) -> Result<(Segment<D::File>, u64), Error> {
-    // Normalized, because the path may end with `/.`: `wal/.tmp` would be in the directory, not next to it.
+    // Normalize the path, because it may end with `/.`. The temporary directory would then be `wal/.tmp`, which is
+    // inside the WAL directory instead of next to it.
     let dir = &dir.components().collect::<PathBuf>();
     remove_etcd_temp_dir(disk, dir)?;
     let dir_existed =
@@ -128,7 +129,7 @@ fn remove_etcd_temp_dir<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     disk.remove_dir(temp_path).map_err(|error| Error::io("remove", temp_path, error))
 }
 
-/// A segment's file before it is used, and the length that is reserved for it.
+/// A preallocated segment file that is not in use yet, and its preallocated length.
 #[derive(Debug)]
 pub(crate) struct ReservedSegment<F> {
     pub(crate) file: F,
@@ -151,8 +152,8 @@ pub(crate) fn reserve<D: Disk>(
     Ok(ReservedSegment { file, space })
 }
 
-/// Gives a segment in `dir` its length, and reserves space for that and for one last write beyond it. On a small
-/// volume, segments are shorter.
+/// Sets the length of a segment in `dir`, and preallocates that length plus room for one final write beyond it. Returns
+/// the length, which is shorter on a small volume.
 pub(crate) fn allocate<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -172,7 +173,7 @@ pub(crate) fn allocate<D: Disk>(
     Ok(space)
 }
 
-/// Writes the head of a segment.
+/// Writes a segment's header records, and fsyncs them if syncing is enabled.
 pub(crate) fn write_synced(file: &impl DiskFile, head: &[u8], options: &Options) -> io::Result<()> {
     file.write_at(0, head)?;
     if options.sync { file.sync_data() } else { Ok(()) }

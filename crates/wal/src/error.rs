@@ -3,13 +3,13 @@
 use std::io;
 use std::path::PathBuf;
 
-/// Why the log cannot be opened or written. `Display` is one line with the path in it.
+/// An error from opening or writing the WAL. It is displayed as a single line that includes the path.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An I/O operation failed.
     #[error("wal: cannot {action} {}: {source}{}", path.display(), hint(source))]
     Io {
-        /// What was tried, as a verb.
+        /// The operation that failed, as a verb.
         action: &'static str,
         /// The file or directory involved.
         path: PathBuf,
@@ -61,10 +61,10 @@ pub enum Error {
     SnapshotNotFound {
         /// Directory of the log.
         dir: PathBuf,
-        /// Index asked for.
+        /// The requested snapshot index.
         index: u64,
     },
-    /// The snapshot record of that index has another term.
+    /// The snapshot record at the requested index has a different term than expected.
     #[error(
         "wal: {} at offset {offset}: snapshot record of index {index} has term {found}, expected \
          {expected}",
@@ -77,7 +77,7 @@ pub enum Error {
         offset: u64,
         /// Index of the snapshot.
         index: u64,
-        /// Term asked for.
+        /// The requested term.
         expected: u64,
         /// Term in the log.
         found: u64,
@@ -100,7 +100,7 @@ pub enum Damage {
     /// The frame's length or padding is invalid.
     #[error("impossible frame {header:#018x}")]
     Frame {
-        /// The eight bytes, as a little endian number.
+        /// The eight-byte frame header, as a little-endian number.
         header: u64,
     },
     /// The segment ends inside the record, and this cannot be a torn final write.
@@ -117,7 +117,7 @@ pub enum Damage {
     /// The record, or the message in it, does not decode.
     #[error("{what} does not decode")]
     Encoding {
-        /// Which message.
+        /// The name of the record or message type that failed to decode.
         what: &'static str,
     },
     /// A record of this type is not allowed at this position.

@@ -10,8 +10,8 @@ use crate::record::{Encoder, decode_entry, decode_snapshot, decode_state};
 use crate::segment::{Record, SegmentReader, Step};
 use crate::{Entry, EntryKind, HardState, SnapshotMark};
 
-/// The used part of the first segment of a one-member etcd 3.7.1 that took puts, a delete and a lease,
-/// made snapshots, and was killed and started again.
+/// The used part of the first segment of a single-member etcd 3.7.1 cluster. The member processed puts, a delete and a
+/// lease, created snapshots, and was killed and restarted.
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/etcd-3.7.1.wal");
 
 fn encoded(encode: impl FnOnce(&mut Encoder)) -> Vec<u8> {
@@ -20,7 +20,7 @@ fn encoded(encode: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     encoder.buf
 }
 
-/// The data of a record that was encoded alone, found by its known length.
+/// Returns the payload of the only record in `frame`, given the payload's length.
 fn data(frame: &[u8], len: usize) -> Bytes {
     let header = u64::from_le_bytes(*frame.first_chunk().unwrap());
     let end = 8 + (header & 0xff) as usize;
@@ -91,7 +91,7 @@ fn a_message_of_another_kind_or_with_a_field_too_many_does_not_decode() {
     assert!(entry(b"\x10\x80\x80\x80\x80\x80\x80\x80\x80\x80\x02\x18\x03"));
 }
 
-/// All records of a segment, and where it ends.
+/// Returns all records of a segment, and the offset at which they end.
 fn read_all(path: &Path) -> (Vec<Record>, u64) {
     let file = RealDisk.open(path, OpenMode::Read).unwrap();
     let mut reader = SegmentReader::new(&file, None).unwrap();

@@ -3,10 +3,10 @@
 //! ```text
 //! Wal::save(state, entries) ──> record ──> segment file ──> fdatasync
 //! Wal::open(mark)           <── checks, repair <── segments from the mark on
-//! read(mark)                <── checks ────────────┘   changes nothing
+//! read(mark)                <── checks ────────────┘   read-only
 //! ```
-//! The format is etcd's, byte for byte, so each can open the other's files. This crate reads the format of 3.5 to 3.7
-//! and writes that of 3.7.
+//! The format is identical to etcd's, so etcd and etched can open each other's files. This crate reads the formats of
+//! etcd 3.5 to 3.7, and writes the format of 3.7.
 //!
 //! Invariants:
 //! 1. Once a [`Wal::save`] that requires a sync has succeeded, every later [`Wal::open`] reads its data back. Nothing

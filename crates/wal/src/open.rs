@@ -23,7 +23,7 @@ use crate::{Contents, Damage, Entry, EntryId, EntryKind, Error, HardState, Repai
 /// Maximum number of attempts to list the segments. A segment may be removed right after it is listed.
 const LISTINGS_MAX: u32 = 8;
 
-/// Bytes of a chunk when a torn segment is copied.
+/// The buffer size for copying a torn segment.
 const COPY_BYTES: usize = 1 << 20;
 
 /// A WAL that has been read, with its segments locked.
@@ -38,7 +38,7 @@ pub(crate) struct OpenedLog<F> {
     /// Bytes of log that were read.
     pub(crate) bytes: u64,
     pub(crate) last_index: u64,
-    /// Length that is reserved for the last segment.
+    /// The preallocated length of the last segment.
     pub(crate) space: u64,
     /// The first corruption found. `contents` holds everything before it.
     damage: Option<Error>,
@@ -48,9 +48,9 @@ pub(crate) struct OpenedLog<F> {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SegmentEnd {
     pub(crate) offset: u64,
-    /// Checksum of the log up to there.
+    /// The running checksum of the WAL at `offset`.
     pub(crate) crc: u32,
-    /// Whether nonzero bytes follow the end.
+    /// Whether the segment contains nonzero bytes after `offset`.
     dirty: bool,
 }
 
@@ -69,7 +69,8 @@ pub(crate) fn open<D: Disk>(
     if let Some(damage) = opened.damage.take() {
         return Err(damage);
     }
-    // Drop the stripped entries. A follower would accept one as a real entry with empty data.
+    // Drop the entries whose data was stripped. A follower would mistake such an entry for a real entry with empty
+    // data.
     let contents = &mut opened.contents;
     if let Some(last) = contents.entries.drain(..opened.stripped).next_back() {
         contents.prev_entry = EntryId { index: last.index, term: last.term };
@@ -87,7 +88,8 @@ pub(crate) fn open<D: Disk>(
     opened.space = prepare_tail(disk, dir, file, opened.end, options)
         .map_err(|error| Error::io("prepare", &tail.path, error))?;
     if options.sync {
-        // Also syncs the parent: a process may have been killed after it created the directory, before a sync.
+        // Also sync the parent, because a process may have been killed after creating the WAL directory but before
+        // syncing the parent.
         for dir in [dir, disk::parent(dir)] {
             disk.sync_dir(dir).map_err(|error| Error::io("sync", dir, error))?;
         }
@@ -95,9 +97,9 @@ pub(crate) fn open<D: Disk>(
     Ok(opened)
 }
 
-/// Reads what [`Wal::open`](crate::Wal::open) would read, without changing the log: a torn write at the end is ignored
-/// and not cut off. Locks the log while it reads. Normal entries up to index `known` are returned without their data,
-/// to save memory.
+/// Reads the same contents as [`Wal::open`](crate::Wal::open), but does not modify the WAL: a torn write at the end is
+/// ignored instead of truncated. The WAL is locked during the read. To save memory, normal entries up to index `known`
+/// are returned without their data.
 ///
 /// # Errors
 /// As [`Wal::open`](crate::Wal::open).
@@ -193,9 +195,9 @@ fn prepare_tail<D: Disk>(
     Ok(space)
 }
 
-/// Returns the snapshot marks at which the log in `dir` can be opened, in write order. A mark is valid if its index is
-/// committed and no entry at or below that index was written after it. A snapshot from the leader replaces the log, so
-/// marks before the last such snapshot are omitted. Takes no lock and changes nothing.
+/// Returns the snapshot marks at which the WAL in `dir` can be opened, in write order. A mark is valid if its index is
+/// committed, and if no entry at or below that index was written after the mark. A snapshot from the leader replaces
+/// the log, so marks before the last such snapshot are omitted. This function takes no lock and modifies nothing.
 ///
 /// # Errors
 /// [`Error::Io`], [`Error::NotFound`], or [`Error::Damaged`] for any corruption other than a torn final write.
@@ -232,8 +234,9 @@ pub fn valid_snapshots_until_damage<D: Disk>(
                     let replaces = mark.index > 0 && !terms.contains(mark.index, mark.term);
                     marks.push((mark, replaces));
                 }
-                // Committed entries are never rewritten. So if an entry at or below a mark follows it, the member
-                // crashed before it saved the commit index for that snapshot, and continued without the snapshot.
+                // Committed entries are never rewritten. If a mark is followed by an entry at or below the mark's
+                // index, the member must have crashed before it saved the commit index for that snapshot, and then
+                // continued without the snapshot.
                 Step::Record { record: Record::Entry(entry), .. } => {
                     marks.retain(|(mark, _): &(SnapshotMark, bool)| mark.index < entry.index);
                     terms.add(entry.index, entry.term);
@@ -371,7 +374,7 @@ struct Replay<'a> {
     known: (u64, usize),
     /// Number of leading entries whose data was dropped.
     stripped: usize,
-    /// Total data size of the unstripped entries up to `known`.
+    /// Total size of the data that is still held for applied entries, which are the entries up to index `known.0`.
     known_bytes: usize,
     matched: bool,
     /// Term of the entry at the mark's index, if it was read.
@@ -482,7 +485,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// An entry replaces the entry with its index, and all later ones.
+    /// Adds an entry, replacing any previously read entries at or above its index.
     fn on_entry(&mut self, entry: Entry) -> Result<(), Damage> {
         self.last_index = entry.index;
         let entries = &self.contents.entries;
@@ -497,7 +500,8 @@ impl<'a> Replay<'a> {
         }
         self.truncate(position as usize);
         let entries = &mut self.contents.entries;
-        // The term is not compared with the mark's yet, because a later record may still overwrite this entry.
+        // Do not compare the entry's term with the snapshot mark's term yet, because a later record may still overwrite
+        // this entry.
         if let Some(before) = entries.last().filter(|before| before.term > entry.term) {
             let index = entry.index;
             let before = before.term;
@@ -513,7 +517,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Drops the entries from this place on.
+    /// Drops the entries at and after `position` in `contents.entries`.
     fn truncate(&mut self, position: usize) {
         let entries = &mut self.contents.entries;
         let truncated = entries.iter().skip(position.max(self.stripped));
@@ -539,7 +543,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Called at the snapshot record at which the log is opened.
+    /// Handles the snapshot record at which the WAL is being opened.
     fn on_start_mark(&mut self) {
         self.matched = true;
         // If the log has no entry with the mark's index and term, the snapshot came from a leader and replaced the

@@ -1,17 +1,17 @@
-//! Records and their frames, byte for byte.
+//! The binary format of WAL records and of the frames that enclose them.
 //!
 //! ```text
 //! frame  = length (8 bytes, little endian; top byte 0x80 | pad bytes, or 0) record pad
 //! record = 08 type  10 crc  [1a length data]            (walpb.Record)
 //! data   = raftpb.Entry | raftpb.HardState | walpb.Snapshot | etcdserverpb.Metadata
 //! ```
-//! `crc` is CRC-32C over the data of all records of the log so far, continued from segment to
-//! segment; a record of type crc carries the value over and adds nothing to it.
+//! `crc` is the CRC-32C of the data of all records in the WAL so far, and continues from one segment to the next. A
+//! record of type crc carries the running checksum into a new segment, and does not change it.
 //!
-//! The type is not covered by the checksum, so a flipped bit could turn a state into an entry.
-//! Decoding is therefore strict: each message must have exactly the fields that etcd (3.5 on) writes,
-//! in their order. What is not strict is presence of the type in an entry: up to 3.6 it is always
-//! written, since 3.7 (and here) only when it is not 0.
+//! The checksum does not cover the record type, so a flipped bit could turn a hard state into an entry. Decoding is
+//! therefore strict: each message must have exactly the fields that etcd 3.5 and later write, in the same order. The
+//! only exception is the type field of an entry, which may be absent: etcd up to 3.6 always writes it, while etcd 3.7
+//! and this crate write it only if it is not 0.
 
 use bytes::Bytes;
 use etched_proto::walpb;
@@ -26,7 +26,7 @@ pub(crate) const STATE: u64 = 3;
 pub(crate) const CRC: u64 = 4;
 pub(crate) const SNAPSHOT: u64 = 5;
 
-/// Bytes of a frame before the record.
+/// Size of the frame header, which precedes the record.
 pub(crate) const HEADER_BYTES: usize = 8;
 
 /// Buffers encoded records and maintains the running checksum.
@@ -80,7 +80,7 @@ impl Encoder {
         self.record(METADATA, metadata, &[]);
     }
 
-    /// A record whose data is `head` followed by `body`.
+    /// Appends a record whose data is `head` followed by `body`.
     fn record(&mut self, kind: u64, head: &[u8], body: &[u8]) {
         self.crc = crc32c::crc32c_append(self.crc, head);
         if !body.is_empty() {
@@ -102,12 +102,12 @@ impl Encoder {
         self.buf.extend_from_slice(head);
         self.buf.extend_from_slice(body);
         self.buf.extend_from_slice(&[0; 7][..pad]);
-        // A disk never tears eight aligned bytes, so the length of a frame is whole or missing.
+        // A disk never tears eight aligned bytes, so a frame's length field is written either completely or not at all.
         debug_assert!(self.buf.len().is_multiple_of(HEADER_BYTES), "frames are aligned");
     }
 }
 
-/// The first eight bytes of a frame around a record of that length.
+/// Returns the eight-byte frame header for a record of `length` bytes.
 fn frame_header(length: u64) -> u64 {
     match length.wrapping_neg() % 8 {
         0 => length,
@@ -179,7 +179,7 @@ impl Frame {
 pub(crate) struct Envelope {
     pub(crate) kind: u64,
     pub(crate) crc: u32,
-    /// Where in the frame's body the data is; empty for a crc record.
+    /// The position of the record's data within the frame's body. Empty for a crc record.
     pub(crate) data: std::ops::Range<usize>,
 }
 
@@ -255,7 +255,8 @@ fn state_fields(data: &[u8]) -> Option<HardState> {
     let term = rest.field(0x08)?;
     let vote = rest.field(0x10)?;
     let commit = rest.field(0x18)?;
-    // There are no votes or commits in term 0. Such a record would be an etcd 3.6 entry with a corrupt type.
+    // No hard state is written in term 0, which has no votes or commits. Such a record would be an etcd 3.6 entry with
+    // a corrupt record type.
     (rest.0.is_empty() && term > 0).then_some(HardState { term, vote, commit })
 }
 

@@ -10,10 +10,11 @@ use crate::disk::{Disk, DiskFile};
 use crate::record::{self, Frame, HEADER_BYTES};
 use crate::{Damage, Entry, Error, HardState, SnapshotMark};
 
-/// Bytes that are read at once. Entries share the memory of their chunk, so one long-lived entry retains this much.
+/// Number of bytes read at a time. Entries reference the chunk from which they were read, so a single long-lived entry
+/// keeps this much memory allocated.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Smallest unit that a disk writes whole: etcd's measure for a torn write.
+/// The smallest unit that a disk writes atomically. etcd uses the same unit to detect a torn write.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 
 /// A parsed segment name: `<seq>-<index>.wal`, with 16 hexadecimal digits each.
@@ -66,7 +67,7 @@ pub fn exists<D: Disk>(disk: &D, dir: &Path) -> Result<bool, Error> {
 pub(crate) struct Segment<F> {
     pub(crate) name: SegmentName,
     pub(crate) path: PathBuf,
-    /// Open and locked, unless it was older than the mark the log was opened at.
+    /// The open, locked file. `None` if the segment precedes the snapshot mark at which the WAL was opened.
     pub(crate) file: Option<F>,
 }
 
@@ -79,7 +80,7 @@ pub(crate) enum Record {
     Snapshot(SnapshotMark),
 }
 
-/// What comes next in a segment.
+/// The result of reading the next record from a segment.
 #[derive(Debug)]
 pub(crate) enum Step {
     Record {
@@ -92,7 +93,8 @@ pub(crate) enum Step {
     /// Nonzero bytes that do not form a valid record.
     Bad {
         damage: Damage,
-        /// Whether this looks like a torn write, by etcd's rule. It is accepted as one only in the last segment.
+        /// Whether the damage looks like a torn write, by etcd's rule. A torn write is accepted only in the last
+        /// segment.
         torn: bool,
     },
 }
@@ -113,7 +115,7 @@ pub(crate) struct SegmentReader<'a, F> {
 }
 
 impl<'a, F: DiskFile> SegmentReader<'a, F> {
-    /// `crc` is the checksum at the end of the segment before, if that was read.
+    /// Creates a reader. `crc` is the checksum at the end of the previous segment, if that segment was read.
     pub(crate) fn new(file: &'a F, crc: Option<u32>) -> io::Result<Self> {
         let size = file.size()?;
         Ok(Self { file, size, chunk: Bytes::new(), at: 0, offset: 0, crc, records: 0 })
@@ -162,8 +164,8 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
         Ok(if frame.body_len() > left { Err(past_end) } else { Ok(frame) })
     }
 
-    /// Checks the frame whose body is at `body` in the chunk. Returns the checksum after it, or else the damage and
-    /// whether it looks like a torn write.
+    /// Validates and decodes the frame whose body occupies the range `body` of the chunk. Returns the updated checksum
+    /// and the record. On failure, returns the damage and whether it looks like a torn write.
     fn decode(
         &self,
         frame: Frame,
@@ -227,10 +229,11 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
     }
 }
 
-/// Records at the head of each segment: checksum and metadata.
+/// Number of header records at the start of each segment: the checksum record and the metadata record.
 const HEAD_RECORDS: u64 = 2;
 
-/// Marks damage as not torn. The checksum matches, so either the bytes were written this way or the type is corrupt.
+/// Marks `damage` as not caused by a torn write. The record's checksum matches, so either the bytes were written this
+/// way or the record type is corrupt.
 fn not_torn(damage: Damage) -> (Damage, bool) {
     (damage, false)
 }

@@ -1,7 +1,7 @@
 //! Reads a range of entries one at a time, from any index, without holding them in memory.
 //!
-//! The log is read twice. The first pass finds which entries were not overwritten later, and the second one passes these on.
-//! It takes no lock and changes nothing.
+//! The WAL is read twice. The first pass determines which entries were not overwritten later, and the second pass
+//! delivers those entries. Reading takes no lock and modifies nothing.
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::path::Path;
@@ -50,7 +50,8 @@ pub fn stream<D: Disk>(
         }
         ControlFlow::Continue(())
     })?;
-    // A snapshot of the leader has replaced the entries before its mark, which may never have been committed.
+    // A snapshot from the leader has replaced the entries before its mark, and those entries may never have been
+    // committed.
     if marks.iter().any(|index| range.contains(index)) {
         return Ok(next);
     }
@@ -67,8 +68,8 @@ pub fn stream<D: Disk>(
     Ok(next)
 }
 
-/// The records that replace earlier entries. Terms do not show them all: `--force-new-cluster` replaces uncommitted
-/// entries by others of the same term.
+/// Tracks the records that overwrite earlier entries. A change of term does not reveal every overwrite, because
+/// `--force-new-cluster` replaces uncommitted entries with new entries of the same term.
 #[derive(Default)]
 struct Overwrites {
     /// For each overwrite, its position among the entry records and its raft index. Both are ascending.
@@ -87,7 +88,7 @@ impl Overwrites {
         self.last_index = index;
     }
 
-    /// Whether no later record replaces the entry `index` at `position`.
+    /// Whether the entry record at `position`, which has raft index `index`, is never overwritten by a later record.
     fn survives(&self, position: u64, index: u64) -> bool {
         let later = self.positions.partition_point(|(place, _)| *place <= position);
         self.positions.get(later).is_none_or(|(_, first)| index < *first)

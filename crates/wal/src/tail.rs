@@ -1,18 +1,21 @@
 //! Decides whether the end of the last segment is a torn write or damage.
 //!
-//! etcd treats a broken last record as torn if one of its sectors is zero or its length runs past the end, and drops it
-//! with everything after it. But a sector that the disk lost later, or a flipped bit in a length, looks the same, and
-//! acknowledged entries would then vanish silently. Only the last, unsynced write can be torn. So everything after its
-//! first broken record must belong to that write, which has a known shape:
+//! etcd treats a broken final record as torn if one of its sectors is all zeros, or if its length runs past the end of
+//! the file. etcd then drops that record and everything after it. However, a sector that the disk lost later, or a
+//! flipped bit in a length, looks the same, and acknowledged entries would then vanish silently. Only the last,
+//! unsynced write can be torn. Everything after the first broken record must therefore belong to that write, whose
+//! records always follow this pattern:
 //!
 //! ```text
 //! state*  ( entry* state? | snapshot )
 //! ```
-//! (States that only move the commit index are not synced by themselves.) Later records that do not fit this shape were
-//! written after a sync, so the log is damaged, not torn. Two adjacent frames count as records if the checksum of the
-//! second continues that of the first; a single frame is ignored. If the first frame has an invalid length and records
-//! follow, the log is damaged too, because eight aligned bytes are never torn. Only damage within the very last writes
-//! is still judged by etcd's rule.
+//! The pattern begins with hard states because a hard state that only advances the commit index does not trigger a
+//! sync. Later records that do not fit the pattern were written after a sync, so the WAL is damaged rather than torn.
+//!
+//! After the broken record, two adjacent frames count as records if the checksum of the second continues the checksum
+//! of the first. An isolated frame is ignored. If the first broken frame has an invalid length and records follow it,
+//! the WAL is also damaged, because eight aligned bytes are never torn. etcd's rule therefore decides only about damage
+//! within the very last writes.
 
 use std::io;
 
@@ -26,11 +29,11 @@ const CHUNK_BYTES: usize = 256 << 10;
 pub(crate) enum Tail {
     /// Only zeros.
     Zeros,
-    /// Something that may never have been synced.
+    /// Nonzero bytes that may never have been synced.
     Unsynced,
     /// Records that were written after the broken record had been synced.
     Synced {
-        /// Where the first of them starts.
+        /// The file offset of the first such record.
         later: u64,
     },
 }
@@ -67,12 +70,14 @@ fn read_rest(file: &impl DiskFile, end: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Compares in blocks, because each start scans up to 60 MB of zeros in the last segment.
+/// Returns whether `bytes` is all zeros. Compares whole blocks for speed, because each startup scans up to 60 MB of
+/// zeros in the last segment.
 fn is_zeros(bytes: &[u8]) -> bool {
     bytes.chunks(4096).all(|some| *some == [0; 4096][..some.len()])
 }
 
-/// Returns the phase of a write that was torn at the start of `bytes`. `left` is the remaining length of the file.
+/// Returns the phase in which to start matching the records after the broken frame at the start of `bytes`. `left` is
+/// the remaining length of the file.
 fn phase_at_break(bytes: &[u8], left: u64) -> WritePhase {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return WritePhase::Complete };
     let frame = Frame::parse(u64::from_le_bytes(*header));
@@ -144,7 +149,7 @@ impl CandidateRecord {
     }
 }
 
-/// The position within the shape of the last, unsynced write.
+/// The position within the record pattern of the last, unsynced write. See the module documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WritePhase {
     States,
@@ -153,7 +158,7 @@ enum WritePhase {
 }
 
 impl WritePhase {
-    /// Advances past a record of this kind. Returns false if it cannot come next in the same write.
+    /// Advances past a record of type `kind`. Returns false if such a record cannot come next in the same write.
     fn try_advance(&mut self, kind: u64) -> bool {
         *self = match (*self, kind) {
             (Self::States, record::STATE) => Self::States,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etched_proto::raftpb;
 
-/// Kind of a log entry; the numbers are those on disk.
+/// The type of a log entry. The discriminants are the values stored on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum EntryKind {
     /// A proposal of the server, or the empty entry of a new leader.
@@ -22,13 +22,13 @@ pub enum EntryKind {
 /// One entry of the raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Entry {
-    /// Term of the leader that proposed it, from 1.
+    /// The term of the leader that appended the entry. Terms start at 1.
     pub term: u64,
     /// Position in the log, from 1.
     pub index: u64,
     /// How `data` is to be read.
     pub kind: EntryKind,
-    /// What was proposed; empty only for a normal entry.
+    /// The proposed payload. Only a normal entry can have an empty payload.
     pub data: Bytes,
 }
 
@@ -37,7 +37,7 @@ pub struct Entry {
 pub struct HardState {
     /// Newest term this member has seen.
     pub term: u64,
-    /// Member voted for in `term`, 0 = none.
+    /// The id of the member that received the local member's vote in `term`, or 0 if there was no vote.
     pub vote: u64,
     /// Highest index known to be committed.
     pub commit: u64,
@@ -51,10 +51,11 @@ impl HardState {
     }
 }
 
-/// Maximum number of buffered durations of each kind. Further ones are dropped until the buffer is taken.
+/// Maximum number of buffered durations of each kind. Further durations are dropped until the caller collects the
+/// buffer.
 const TIMES_MAX: usize = 1024;
 
-/// How long each write and each sync of the log took, in their order.
+/// The duration of each WAL write and each fsync, in chronological order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IoTimes {
     /// Durations of write calls.
@@ -85,7 +86,8 @@ pub struct SnapshotMark {
     pub index: u64,
     /// Term of the entry at `index`.
     pub term: u64,
-    /// Members at `index`; absent in the mark of a new log and in those written before etcd 3.5.
+    /// The membership at `index`. It is absent in the initial mark of a new WAL, and in marks written by releases older
+    /// than etcd 3.5.
     pub conf_state: Option<raftpb::ConfState>,
 }
 
@@ -101,14 +103,14 @@ pub struct EntryId {
 /// What [`Wal::open`](crate::Wal::open) read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Contents {
-    /// As given to [`Wal::create`](crate::Wal::create): an encoded `etcdserverpb.Metadata`.
+    /// The metadata that was passed to [`Wal::create`](crate::Wal::create): an encoded `etcdserverpb.Metadata`.
     pub metadata: Bytes,
     /// The newest hard state, empty if none was saved.
     pub hard_state: HardState,
     /// Consecutive entries, excluding overwritten ones. Entries above `hard_state.commit` may still be overwritten.
     pub entries: Vec<Entry>,
-    /// The entry before `entries`. This is the snapshot's last entry, or the last entry that was left
-    /// out, see [`Options::applied_index`](crate::Options::applied_index).
+    /// The entry that precedes `entries`. This is either the last entry covered by the snapshot, or the last applied
+    /// entry that was omitted; see [`Options::applied_index`](crate::Options::applied_index).
     pub prev_entry: EntryId,
     /// All snapshot records that were read, in the order they were written.
     pub snapshots: Vec<SnapshotMark>,
@@ -121,8 +123,8 @@ pub struct Contents {
 pub struct Repair {
     /// The segment.
     pub path: PathBuf,
-    /// Copy of the segment as it was.
+    /// The path of a copy of the segment from before the truncation.
     pub broken: PathBuf,
-    /// Length that was kept.
+    /// The offset at which the segment was truncated.
     pub offset: u64,
 }

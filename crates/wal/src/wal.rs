@@ -5,9 +5,10 @@
 //! cut: truncate, sync ──> head of 0.tmp, sync ──> rename to the next name, sync the directory
 //! ```
 //! Invariants:
-//! 1. `segments` ends with the segment that is written; all from the first open one on are locked.
-//! 2. `end` bytes of it are written; behind them the file is zeros up to its length.
-//! 3. After a failed write or sync nothing is written any more, and the bytes that were not synced are cut off.
+//! 1. The last element of `segments` is the segment being written. The first open segment and all later segments are
+//!    locked.
+//! 2. The first `end` bytes of the last segment have been written. The rest of that file contains only zeros.
+//! 3. After a failed write or fsync, nothing more is written, and the unsynced bytes are truncated.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -47,18 +48,18 @@ pub struct Wal<D: Disk = RealDisk> {
     end: u64,
     /// Bytes of the last segment that are durable. Invariant: `synced <= end`.
     synced: u64,
-    /// The preallocated length of the last segment. When it is reached, the next segment starts.
+    /// The preallocated length of the last segment. A new segment is started when this length is reached.
     space: u64,
-    /// After a failed reservation, the next attempt waits until `end` has reached this offset.
+    /// After a failed preallocation of the next segment, the next attempt waits until `end` has reached this offset.
     retry_reserve_at: u64,
     encoder: Encoder,
-    /// Last state given to the encoder.
+    /// The last hard state that was passed to the encoder.
     state: HardState,
-    /// Commit index of the last state that is durable.
+    /// The commit index of the last durable hard state.
     durable_commit: u64,
     /// Indexes of the marks that are durable.
     marks: Vec<u64>,
-    /// Index of the last entry or snapshot mark. It goes back only when uncommitted entries are replaced.
+    /// The index of the last entry or snapshot mark. It decreases only when uncommitted entries are replaced.
     last_index: u64,
     appended_bytes: u64,
     times: IoTimes,
@@ -196,9 +197,9 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Appends a snapshot mark and makes everything up to it durable. The snapshot itself must already be durable. At
-    /// the next start, the mark is valid only if a hard state with `commit >= mark.index` was saved, before or after
-    /// it.
+    /// Appends a snapshot mark, and makes the mark and all earlier records durable. The snapshot itself must already be
+    /// durable. At the next startup, the mark is valid only if a hard state with `commit >= mark.index` was saved,
+    /// either before or after the mark.
     ///
     /// # Errors
     /// As [`Self::save`].
@@ -252,12 +253,12 @@ impl<D: Disk> Wal<D> {
     pub fn finish_removal(&mut self) -> Result<(), Error> {
         self.retry_reserve_at = 0;
         self.removal.wait()?;
-        // The last call may have been skipped because an earlier removal was still running.
+        // The last call to `release_to` may have done nothing because an earlier removal was still running.
         self.release_to(self.released)?;
         self.removal.wait()
     }
 
-    /// Writes and syncs what is still in memory; the end of an orderly shutdown.
+    /// Writes and fsyncs any buffered records. This is the last step of a clean shutdown.
     ///
     /// # Errors
     /// As [`Self::save`].
@@ -276,8 +277,9 @@ impl<D: Disk> Wal<D> {
 
     /// Preallocates the next segment, unless that is done or in progress.
     ///
-    /// The WAL also starts this on its own after opening and after each rotation. If that attempt fails, the next call
-    /// to this method returns the error, because the current segment still has room.
+    /// The WAL also starts the preallocation automatically after opening and after each segment rotation. A failure of
+    /// that attempt does not fail a write, because the current segment still has room. The next call to this method
+    /// returns the error instead.
     ///
     /// A full disk is tolerated while the current segment is under three quarters full and a write of `largest` bytes
     /// fits, because a checkpoint may free space. In that state, the caller must not write more than
@@ -316,7 +318,7 @@ impl<D: Disk> Wal<D> {
         self.next.is_ready()
     }
 
-    /// Bytes that are free for the log.
+    /// Returns the free space on the WAL's file system, in bytes.
     #[must_use]
     pub fn free_bytes(&self) -> u64 {
         self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX)
@@ -329,8 +331,8 @@ impl<D: Disk> Wal<D> {
         std::mem::swap(times, &mut self.times);
     }
 
-    /// Bytes of log that [`Self::open`] read, plus those appended since. Only differences between two calls have a
-    /// meaning: a checkpoint is due after a certain number of appended bytes.
+    /// Returns the number of bytes that [`Self::open`] read, plus the bytes appended since. Only the difference between
+    /// two calls is meaningful: a checkpoint is due after a certain number of appended bytes.
     #[must_use]
     pub fn appended_bytes(&self) -> u64 {
         self.appended_bytes + self.encoder.buf.len() as u64
@@ -342,7 +344,7 @@ impl<D: Disk> Wal<D> {
         self.last_index
     }
 
-    /// As given to [`Self::create`].
+    /// Returns the metadata that was passed to [`Self::create`].
     #[must_use]
     pub fn metadata(&self) -> &Bytes {
         &self.metadata
@@ -390,9 +392,9 @@ impl<D: Disk> Wal<D> {
         done
     }
 
-    /// Truncates the unsynced bytes. After a failed fsync, the kernel may still serve them from its cache and report
-    /// success for the next fsync. A restart would append after them, and a power failure would then lose everything
-    /// from there on.
+    /// Truncates the unsynced bytes. After a failed fsync, the kernel may still serve those bytes from its cache and
+    /// report success for the next fsync. A restarted member would append after them, and a power failure would then
+    /// lose the unsynced bytes and everything after them.
     fn truncate_unsynced(&self) {
         let (_, file) = self.tail();
         debug_assert!(self.synced <= self.end, "only written bytes are synced");

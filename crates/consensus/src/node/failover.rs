@@ -27,10 +27,10 @@ const DOWN_REPORT_TTL: Duration = Duration::from_millis(300);
 /// Number of ticks for which a rival candidate is ignored. Two ticks span at least one full heartbeat interval.
 const IGNORE_RIVAL_TICKS: usize = 2;
 
-/// The members that are down, and the search for a new leader.
+/// Tracks which members are down, and the state of the search for a new leader.
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
-    /// When each member was last reported down. An entry is removed when that member sends a message.
+    /// The time at which each member was last reported down. A member is removed from the map when it sends a message.
     down: BTreeMap<u64, Duration>,
     search: Option<LeaderSearch>,
     /// Ticks since a leader was found to be down, up to the election timeout.
@@ -43,12 +43,13 @@ struct LeaderSearch {
     term: u64,
     /// The better candidate to which the local member has granted its pre-vote, or 0 if there is none.
     supported_candidate: u64,
-    /// The tick at which the local member first ignored a rival of the candidate that it voted for.
+    /// The tick at which the local member first ignored a pre-vote request because it had already voted for another
+    /// candidate.
     ignores_rival_since: Option<usize>,
 }
 
 impl Node {
-    /// Reports that all connections with `peer` are closed, and that it refuses new ones.
+    /// Reports that all connections to `peer` are closed, and that `peer` refuses new connections.
     pub fn report_down(&mut self, peer: u64) {
         if !self.config.fast_failover || self.raw.raft.prs().get(peer).is_none() {
             return;
@@ -131,7 +132,8 @@ impl Node {
             return true;
         }
         match state {
-            // The sender may have ignored the first request, because it still had a leader.
+            // The sender may have ignored the local member's first pre-vote request, because the sender still had a
+            // leader at that time.
             StateRole::PreCandidate => self.request_pre_vote(message.from),
             StateRole::Follower => self.begin_pre_vote(),
             StateRole::Candidate | StateRole::Leader => {}
@@ -140,9 +142,10 @@ impl Node {
         own > theirs || self.raw.raft.state == StateRole::Follower
     }
 
-    /// Whether to ignore a pre-vote request from `rival`. A losing candidate cannot tell a split vote from another
-    /// candidate's victory. If the winner's voters supported the loser, it would depose the new leader. They therefore
-    /// wait briefly for that leader's first message.
+    /// Returns whether to ignore a pre-vote request from `rival`. A candidate that loses an election cannot tell a
+    /// split vote from another candidate's victory, so it campaigns again. If the members that voted for the winner
+    /// granted this new pre-vote, the loser would depose the new leader. These members therefore wait briefly for the
+    /// new leader's first message.
     fn ignores_rival(&mut self, search: LeaderSearch, rival: u64) -> bool {
         let raft = &self.raw.raft;
         let ticks = self.failover.ticks.unwrap_or_default();
@@ -194,8 +197,8 @@ impl Node {
         }
     }
 
-    /// Whether this member may campaign during a failover. One that avoids the leadership waits half an election
-    /// timeout first.
+    /// Whether the local member may campaign during a failover. A member that avoids leadership first waits for half an
+    /// election timeout.
     fn may_campaign_early(&self) -> bool {
         !self.config.avoids_leadership
             || self.failover.ticks.is_some_and(|ticks| 2 * ticks >= self.config.election_ticks)
@@ -212,7 +215,7 @@ impl Node {
     fn begin_pre_vote(&mut self) {
         if self.raw.raft.promotable() && self.may_campaign() {
             self.raw.raft.pre_vote = true;
-            // raft-rs returns no error here.
+            // raft-rs never returns an error from this call.
             let _ = self.raw.campaign();
             self.raw.raft.pre_vote = self.config.pre_vote;
         }

@@ -5,8 +5,8 @@
 //! appends are acknowledged. Each heartbeat response triggers an empty append instead, whose response reveals whether
 //! entries were lost.
 //!
-//! A follower drops entries that it has no room for. Lost bytes therefore shrink its window, and acknowledgements grow
-//! it again. A follower that has caught up gets the full window.
+//! A follower drops entries for which it has no buffer space. Lost bytes therefore shrink the follower's window, and
+//! acknowledgements grow the window again. A follower that has caught up gets the full window.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,7 +15,7 @@ use raft::{ProgressState, ProgressTracker};
 
 use super::Node;
 
-/// Minimum window after losses, in messages of the maximum size.
+/// Minimum size of a window that has shrunk after losses, as a number of maximum-size messages.
 const MESSAGES_AFTER_LOSS: usize = 2;
 /// Each acknowledgement regrows a shrunken window by the acknowledged bytes divided by this value.
 const WINDOW_RECOVERY_DIVISOR: usize = 4;
@@ -31,8 +31,8 @@ pub struct FlowLimits {
     pub bytes: usize,
 }
 
-/// etcd's limits are 512 messages of one megabyte. With fewer messages, writes over high-latency links would wait for
-/// the window. The product of the two is too large to be a useful byte limit.
+/// etcd allows 512 messages of one megabyte each. With fewer messages, writes over high-latency links would wait for
+/// the window. The product of these two limits is too large to be a useful byte limit.
 impl Default for FlowLimits {
     fn default() -> Self {
         Self { messages: 512, message_bytes: 1 << 20, bytes: 64 << 20 }
@@ -40,8 +40,9 @@ impl Default for FlowLimits {
 }
 
 impl FlowLimits {
-    /// The window for raft-rs, given the `messages` and `bytes` in flight. raft-rs may fill it at once with messages of
-    /// the maximum size, before their bytes are counted here.
+    /// Returns the in-flight message limit to configure in raft-rs, given the `messages` and `bytes` that are already
+    /// in flight. raft-rs may immediately fill the whole window with maximum-size messages, before this module can
+    /// count their bytes.
     pub(crate) fn window(&self, messages: usize, bytes: usize) -> usize {
         /// A large window is resized in steps, because resizing may copy its buffer.
         const STEP: usize = 16;
@@ -63,7 +64,7 @@ pub(crate) struct Flow {
 
 #[derive(Debug, Default)]
 struct InFlight {
-    /// Last index and bytes of each message, in order of the indexes.
+    /// The last entry index and the size in bytes of each message, in index order.
     messages: VecDeque<(u64, usize)>,
     bytes: usize,
     /// Lost bytes that still count against the window.
@@ -80,7 +81,7 @@ impl Flow {
         self.reprobed.clear();
     }
 
-    /// Counts a message that is sent.
+    /// Records that `message` was sent, if it is an append with entries.
     pub(crate) fn on_sent(&mut self, message: &Message) {
         if message.get_msg_type() != MessageType::MsgAppend {
             return;
@@ -107,7 +108,7 @@ impl Flow {
                 if follower.matched == last_index {
                     in_flight.lost_bytes = 0;
                 }
-                // A probe may have found that the follower lacks entries. These are sent again.
+                // A probe may have found that the follower lacks entries. raft-rs resends those entries.
                 in_flight.truncate_from(follower.next_idx);
                 let bytes = in_flight.counted_bytes(limits);
                 let is_full = bytes >= limits.bytes || in_flight.messages.len() >= limits.messages;
@@ -178,8 +179,9 @@ impl InFlight {
 }
 
 impl Node {
-    /// Lowers to `bytes` the limits on entries retained for slow followers and on entries in flight to each follower.
-    /// `bytes_for_snapshot` limits the entries retained for a follower that is receiving a snapshot.
+    /// Caps two limits at `bytes`: the size of the entries retained for slow followers, and the size of the entries in
+    /// flight to each follower. `bytes_for_snapshot` limits the entries retained for a follower that is receiving a
+    /// snapshot.
     pub fn limit_memory(&mut self, bytes: usize, bytes_for_snapshot: usize) {
         self.flow.limits.bytes = self.flow.limits.bytes.min(bytes);
         let log = self.raw.mut_store();
@@ -202,8 +204,9 @@ impl Node {
         }
     }
 
-    /// Steps a heartbeat response. raft-rs resends a pending probe, with its entries, on every such response. Every
-    /// round of linearizable reads causes one, so at most one resend per tick is allowed.
+    /// Passes a heartbeat response to raft-rs, and allows at most one resent probe per follower and tick. raft-rs
+    /// resends a pending probe, with its entries, on every heartbeat response, and every round of linearizable reads
+    /// causes such a response.
     pub(crate) fn step_heartbeat_response(&mut self, response: Message) -> raft::Result<()> {
         let peer = response.from;
         let queued = self.raw.raft.msgs.len();

@@ -7,8 +7,8 @@
 //! A bound proposal can enter the log at most once, and only in its term. Once an entry of a later term has been
 //! applied, a proposal that is still missing can never be committed. The sender may then safely propose it again.
 //!
-//! An etcd member forwards proposals to other leaders, and panics if one carries a term. A proposal is therefore bound
-//! only if the leader of that term has announced support in a heartbeat.
+//! An etcd member forwards proposals to other leaders, and panics if a proposal carries a term. A proposal is therefore
+//! bound to a term only if the leader of that term has announced support for binding in a heartbeat.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,8 +18,8 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use super::Node;
 use crate::check::NUMBER_MAX;
 
-/// The maximum number of senders whose sequence numbers a leader tracks. Each boot of a member is one sender. The least
-/// recently active one is evicted.
+/// Maximum number of senders whose sequence numbers a leader tracks. A member counts as a new sender after each
+/// restart. At the limit, the least recently active sender is evicted.
 const SENDERS_MAX: usize = 256;
 /// A message is dropped once this many later messages from the same sender have overtaken it.
 const REORDER_WINDOW: usize = 4096;
@@ -49,9 +49,9 @@ pub enum Proposed {
 pub(crate) struct Forwarded {
     /// The latest term whose leader supports binding, and the sequence number of the last message sent to that leader.
     last: (u64, u64),
-    /// The term of `senders`.
+    /// The term in which the entries of `senders` were recorded.
     term: u64,
-    /// Ordered by most recent message first.
+    /// The received sequence numbers of each sender, with the most recently active sender first.
     senders: VecDeque<DedupWindow>,
 }
 
@@ -81,7 +81,7 @@ impl DedupWindow {
 }
 
 impl Node {
-    /// As [`Self::propose`], but binds the batch to the present term if the leader can do that.
+    /// Like [`Self::propose`], but binds the batch to the current term if the leader supports binding.
     ///
     /// # Errors
     /// As [`Self::propose`].

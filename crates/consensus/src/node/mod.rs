@@ -1,4 +1,4 @@
-//! One member's raft state machine. A follower forwards proposals to the leader here.
+//! The raft state machine of one member, including the forwarding of proposals from a follower to the leader.
 
 mod failover;
 mod fitness;
@@ -48,7 +48,7 @@ pub use types::{Config, InitialState, Output, PeerProgress, Role, SoftState};
 #[derive(Debug)]
 pub(crate) struct UnsyncedAppend {
     pub(crate) number: u64,
-    /// raft-rs's number of the `Ready` that this append belongs to.
+    /// The number that raft-rs assigned to the `Ready` to which this append belongs.
     pub(crate) ready: u64,
     /// The commit index that this append writes.
     pub(crate) commit: u64,
@@ -63,8 +63,8 @@ pub(crate) struct UnsyncedAppend {
     pub(crate) snapshot: Option<SnapshotMark>,
 }
 
-/// Maximum number of election timeouts that a candidate allows for its voters' fsyncs. The cap is needed because the
-/// candidate's disk may have hung for a long time.
+/// Maximum number of election timeouts for which a candidate waits for its voters' fsyncs. The candidate estimates that
+/// time from its own fsync, so a cap is needed in case its own disk has hung for a long time.
 const VOTER_SYNC_ELECTION_TIMEOUTS: usize = 2;
 
 /// An acknowledgement to a leader: the log of this member matches up to `index`.
@@ -97,14 +97,15 @@ pub struct Node {
     /// Invariant: `applied <= committed <= last_index` and `applied <= persisted <= last_index`.
     pub(crate) raw: RawNode<Log>,
     pub(crate) config: Config,
-    /// The hard state that raft-rs last returned. Its term and commit index never go back, and never exceed raft's.
+    /// The hard state that raft-rs last returned. Its term and commit index never decrease, and never exceed the
+    /// current values in raft-rs.
     pub(crate) hard_state: HardState,
-    /// Term and vote of the last append that was returned.
+    /// The term and vote in the last append that was handed to the caller.
     pub(crate) appended_term_vote: (u64, u64),
     pub(crate) unsynced: VecDeque<UnsyncedAppend>,
     /// Sequence number of the last append handed to the caller.
     pub(crate) appends: u64,
-    /// raft-rs's number of the last `Ready`.
+    /// The number that raft-rs assigned to the last `Ready`.
     pub(crate) last_ready: u64,
     pub(crate) commits: Commits,
     /// Set if this member was the leader when it was removed.
@@ -211,8 +212,9 @@ impl Node {
         Ok(node)
     }
 
-    /// Sets the current time, on the same clock as [`Self::tick`]. A single-member cluster needs no ticks. In that
-    /// case, call this before each [`Self::advance`] so that the node knows the age of each append.
+    /// Sets the current time, on the same clock as [`Self::tick`]. A single-member cluster needs no ticks. A caller
+    /// that does not tick must call this method before each [`Self::advance`], so that the node can compute the age of
+    /// each append.
     pub fn set_time(&mut self, now: Duration) {
         self.now = now;
     }
@@ -306,7 +308,8 @@ impl Node {
             self.drop_duplicate_ack();
         }
         if binds && !led && self.is_leader() {
-            // The followers should know that this leader binds proposals before they forward any.
+            // Send a heartbeat now, so that the followers learn that this leader supports bound proposals before they
+            // forward any proposal.
             self.raw.ping();
         } else if kind == Type::MsgVoteResp {
             self.on_vote_response();
@@ -343,8 +346,8 @@ impl Node {
         Ok(())
     }
 
-    /// Proposes a batch as consecutive entries. A follower forwards it to the leader. Returns false if no leader can
-    /// accept it. Even after true, the proposal can be lost on its way.
+    /// Proposes a batch as consecutive entries. A follower forwards the batch to the leader. Returns false if no leader
+    /// can accept the batch. Even if the result is true, the proposal can still be lost in transit.
     ///
     /// # Errors
     /// Other errors of raft-rs.
@@ -367,9 +370,9 @@ impl Node {
         self.propose_entries(vec![entry_to_raft(entry)])
     }
 
-    /// Whether a membership change may be proposed now. A leader accepts one only after it has applied the previous
-    /// one: otherwise raft-rs, like etcd's raft, replaces it by an empty entry without an error. A leader that
-    /// transfers its leadership accepts none.
+    /// Whether a membership change may be proposed now. A leader accepts a change only after it has applied the
+    /// previous change. Otherwise raft-rs, like etcd's raft, silently replaces the new change with an empty entry. A
+    /// leader accepts no changes during a leadership transfer.
     pub fn accepts_conf_changes(&self) -> bool {
         let raft = &self.raw.raft;
         !self.is_leader() || !raft.has_pending_conf() && raft.lead_transferee.is_none()
@@ -402,7 +405,8 @@ impl Node {
         });
     }
 
-    /// Whether this member or its leader accepts proposals now. A leader that transfers its leadership accepts none.
+    /// Whether the local member or its leader currently accepts proposals. A leader accepts no proposals during a
+    /// leadership transfer.
     pub fn accepts_proposals(&self) -> bool {
         let raft = &self.raw.raft;
         raft.leader_id != raft::INVALID_ID && raft.lead_transferee.is_none()
@@ -423,9 +427,9 @@ impl Node {
         }
     }
 
-    /// Starts a round of ReadIndex, and returns its id. The round covers all reads that were requested before, and ends
-    /// with a `ReadState` of this id. None if there is no leader. A round can be lost; after some time, the caller
-    /// starts another one.
+    /// Starts a ReadIndex round and returns its id, or `None` if there is no leader. The round covers all reads that
+    /// were requested before this call, and ends with a `ReadState` that has the same id. A round can be lost, so the
+    /// caller starts a new round after a timeout.
     pub fn read_index(&mut self) -> Option<u64> {
         if self.raw.raft.leader_id == raft::INVALID_ID {
             return None;
@@ -434,7 +438,7 @@ impl Node {
         if self.is_leader() && !self.committed_in_term() {
             self.reads.postpone(message);
         } else {
-            // raft-rs returns no error here. A message that cannot be sent is lost.
+            // raft-rs never returns an error from this call. If the message cannot be sent, it is dropped.
             let _ = self.raw.raft.step(message);
         }
         Some(id)
@@ -468,7 +472,8 @@ impl Node {
         self.after_step();
     }
 
-    /// Resends the request to campaign to the transferee, which ignores it until it has applied all membership changes.
+    /// Resends `MsgTimeoutNow` to the transferee, which ignores that message until it has applied all membership
+    /// changes.
     fn repeat_timeout_now(&mut self) {
         let last = self.last_index();
         let raft = &mut self.raw.raft;
@@ -489,12 +494,13 @@ impl Node {
         self.is_leader() && self.raw.raft.lead_transferee.is_some()
     }
 
-    /// The members after the last applied change.
+    /// Returns the membership after the last applied change.
     pub fn conf_state(&self) -> raftpb::ConfState {
         conf_state_from_raft(&self.raw.raft.prs().conf().to_conf_state())
     }
 
-    /// The progress of all members, by id; empty if this member is not the leader.
+    /// Returns the replication progress of all members, ordered by id. The result is empty if the local member is not
+    /// the leader.
     pub fn peers(&self) -> Vec<PeerProgress> {
         if !self.is_leader() {
             return Vec::new();
@@ -533,7 +539,7 @@ impl Node {
         self.raw.raft.commit_to_current_term()
     }
 
-    /// Whether this member is the only one, without learners.
+    /// Whether the cluster consists of the local member only, with no learners.
     pub(crate) fn is_alone(&self) -> bool {
         self.is_sole_voter() && self.raw.raft.prs().iter().count() == 1
     }
@@ -558,7 +564,7 @@ impl Node {
         self.raw.raft.raft_log.committed
     }
 
-    /// Index of the last entry, on disk or not.
+    /// The index of the last entry, whether or not that entry is on disk yet.
     pub fn last_index(&self) -> u64 {
         self.raw.raft.raft_log.last_index()
     }
@@ -574,7 +580,7 @@ impl Node {
         requests.map(|entry| entry.data)
     }
 
-    /// Term of the entry at `index`, if the log still knows it.
+    /// Returns the term of the entry at `index`, or `None` if the log no longer has that information.
     pub fn term_of(&self, index: u64) -> Option<u64> {
         // raft-rs returns 0 for an unknown term.
         self.raw.raft.raft_log.term(index).ok().filter(|term| *term != 0)
@@ -597,7 +603,7 @@ impl Node {
             || self.appended_term_vote != (raft.term, raft.vote)
     }
 
-    /// As [`Self::is_unsynced`], but ignores appends that have only a commit index.
+    /// Like [`Self::is_unsynced`], but ignores appends that contain only a commit index.
     fn has_promises_unsynced(&self) -> bool {
         let raft = &self.raw.raft;
         self.unsynced.iter().any(|append| append.blocks_messages || append.has_entries)
@@ -607,9 +613,10 @@ impl Node {
 
     /// Whether the local member may start an election.
     ///
-    /// It may not while a snapshot is being installed, because raft-rs reads all unapplied entries when it campaigns. A
-    /// sole voter becomes leader immediately, so its log must be on disk. In a larger cluster each vote waits for the
-    /// disk. While the disk hangs, further elections would only raise the cluster's term.
+    /// A member may not campaign while a snapshot is being installed, because raft-rs reads all unapplied entries when
+    /// it campaigns. A sole voter becomes leader immediately, so its whole log must be on disk. In a larger cluster,
+    /// the member's previous vote must be on disk: while the disk hangs, further elections would only raise the
+    /// cluster's term.
     fn may_campaign(&self) -> bool {
         let raft = &self.raw.raft;
         let waits_for_disk = if raft.prs().is_singleton() {
@@ -719,8 +726,8 @@ impl Node {
     }
 }
 
-/// Hashes the numbers. If the timeouts of two members differed by the same amount in each term, they could split the
-/// votes forever.
+/// Hashes `numbers` to derive an election timeout. The bits must be well mixed: if the timeouts of two members differed
+/// by the same amount in every term, the members could split the vote forever.
 fn mix_hash(numbers: [u64; 3]) -> u64 {
     numbers.into_iter().fold(0, |sum: u64, number| {
         let mut mixed = (sum ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);

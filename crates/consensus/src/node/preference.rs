@@ -1,14 +1,14 @@
 //! Keeps leadership away from members that are configured to avoid it.
 //!
-//! Such a member campaigns later than the others. It still wins if it has the longest log, or if the others cannot
-//! lead. It then transfers leadership as soon as a willing voter has caught up. It also marks its heartbeat responses,
-//! so that a leader chooses a different successor.
+//! Such a member campaigns later than the other members. It still wins if it has the longest log, or if no other member
+//! can lead. It then transfers leadership as soon as a willing voter, which is one that does not avoid leadership, has
+//! caught up. The member also sets a flag in its heartbeat responses, so that a leader chooses a different successor.
 
 use std::collections::BTreeSet;
 
 use super::{Leadership, Node, PeerProgress};
 
-/// Election timeouts before another attempt, after a transfer has failed.
+/// Number of election timeouts to wait before retrying a failed leadership transfer.
 const RETRY_ELECTION_TIMEOUTS: usize = 10;
 /// Election timeouts for which a leader does not transfer leadership back to its predecessor. The predecessor may be
 /// shutting down, or its disk may be hung.
@@ -27,7 +27,7 @@ pub(crate) struct Preference {
     backoff_ticks: usize,
     /// The commit index at the last tick.
     commit: u64,
-    /// The member that has transferred the leadership to this one, and the term of that transfer.
+    /// The member that transferred leadership to the local member, and the term of that transfer.
     pub(super) predecessor: Leadership,
 }
 

@@ -5,8 +5,8 @@
 //! the survivor of a two-member cluster could never elect itself.
 //!
 //! The removed member therefore resends the commit index on every tick, until its process exits or another member
-//! becomes leader. It sends only to members that have all committed entries. Any other member would treat it as the
-//! leader, reject other candidates, and never receive its missing entries.
+//! becomes leader. It sends the index only to members that have all committed entries. A member that lacks entries
+//! would treat the removed member as its leader, reject other candidates, and never receive the missing entries.
 //!
 //! A follower that applies its leader's removal forgets that leader immediately, without waiting for an election
 //! timeout. Its clients' proposals then wait for the next leader. Otherwise raft-rs would forward them to the removed
@@ -23,7 +23,7 @@ use super::{Leadership, Node};
 /// The state of a removed leader.
 #[derive(Debug)]
 pub(crate) struct RemovedLeader {
-    /// The term in which it was the leader.
+    /// The term in which the removed member was the leader.
     term: u64,
     /// Members that have all entries up to the commit index.
     peers: Vec<u64>,
@@ -48,9 +48,9 @@ impl Node {
         }
     }
 
-    /// Raises a pre-vote rejection from an older term to the current term, if it proves that more of the local log is
-    /// committed. raft-rs would otherwise ignore it. A pre-vote does not raise its receiver's term, so later rejections
-    /// would be just as stale.
+    /// Rewrites the term of a stale pre-vote rejection to the current term, if the rejection proves that more of the
+    /// local log is committed. raft-rs would otherwise ignore the rejection. A pre-vote request does not raise its
+    /// receiver's term, so later rejections would be just as stale.
     pub(crate) fn accept_stale_rejection(&self, response: &mut Message) {
         let log = &self.raw.raft.raft_log;
         let commits_more = response.commit > log.committed

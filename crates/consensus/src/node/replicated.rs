@@ -1,8 +1,8 @@
 //! Frees in-memory entries once all members have persisted them.
 //!
-//! Applied entries are retained for slow followers. Followers retain them too, because they may become leader. The
-//! leader's heartbeats therefore carry the index up to which no member needs them. If the leader does not send that
-//! index, nothing is freed early.
+//! Applied entries are retained for slow followers. Followers retain applied entries too, because any follower may
+//! become leader. The leader's heartbeats therefore carry the index up to which no member needs the entries any more.
+//! If the leader does not send that index, nothing is freed early.
 //!
 //! A wrong or stale index can at worst cause a snapshot, because no entry is freed before it is in the database file.
 

@@ -9,8 +9,8 @@ use crate::CATCH_UP_ENTRIES;
 use crate::log::RetainedEntries;
 use crate::spill::Spill;
 
-/// Minimum time for which the entries after a snapshot are retained once the peer has received it, because the peer
-/// needs time to install it. Same as in etcd.
+/// Minimum time for which the entries after a snapshot are retained once the peer has received the snapshot, because
+/// the peer needs time to install it. etcd uses the same value.
 const HOLD_AFTER_SNAPSHOT: Duration = Duration::from_secs(30);
 
 /// Maximum size of the entries kept in memory for a follower that is receiving a snapshot. Older entries move to the
@@ -41,21 +41,22 @@ impl Node {
     }
 
     /// Reports that `index` is the highest index at which a snapshot can be created. A leader retains the entries after
-    /// it, because a follower needs them after installing that snapshot. If this is never called, the applied index is
-    /// assumed.
+    /// `index`, because a follower needs them after installing such a snapshot. If this method is never called, the
+    /// applied index is used instead.
     pub fn set_stored(&mut self, index: u64) {
         debug_assert!(self.stored <= Some(index), "the stored index went back to {index}");
         self.stored = Some(index);
     }
 
-    /// Lets a leader retain all entries that a follower lacks, also beyond [`crate::Config::catch_up_entries`], while the log
-    /// in memory is at most `bytes_max`.
+    /// Lets a leader retain all entries that a follower lacks, even more than [`crate::Config::catch_up_entries`], as
+    /// long as the in-memory log does not exceed `bytes_max` bytes.
     pub fn set_backlog_bytes_max(&mut self, bytes_max: usize) {
         self.raw.mut_store().backlog_bytes_max = bytes_max;
     }
 
-    /// Lets a leader retain the entries of a follower that lacks at most [`crate::Config::catch_up_entries`], while the log
-    /// in memory is at most `bytes_max`. The limit of [`Self::limit_memory`] for a snapshot applies too.
+    /// Lets a leader retain the missing entries of a follower that is at most [`crate::Config::catch_up_entries`]
+    /// behind, as long as the in-memory log does not exceed `bytes_max` bytes. The `bytes_for_snapshot` limit of
+    /// [`Self::limit_memory`] also applies.
     pub fn set_catch_up_bytes_max(&mut self, bytes_max: usize) {
         self.raw.mut_store().catch_up_bytes_max = bytes_max;
     }
@@ -73,7 +74,7 @@ impl Node {
         });
         let now = self.now;
         let progress = self.raw.raft.prs();
-        // Drop the holds of followers that have left, or that were not sent a snapshot after all.
+        // Stop retaining entries for followers that have left the cluster, or that were not sent a snapshot after all.
         let waits = |peer: u64, until: Duration| {
             progress.get(peer).is_some_and(|of| of.pending_snapshot != 0 || now < until)
         };
@@ -153,8 +154,8 @@ impl Node {
         }
     }
 
-    /// For each follower that is catching up after a snapshot, advances its hold to its matched index and extends the
-    /// hold's deadline.
+    /// For each follower that is catching up after a snapshot, releases the retained entries up to the follower's
+    /// matched index, and extends the deadline for retaining the rest.
     fn advance_holds(&mut self, applied: u64) {
         for (peer, hold) in &mut self.snapshot_holds {
             let matched = self.raw.raft.prs().get(*peer).map_or(0, |progress| progress.matched);

@@ -23,20 +23,20 @@ const QUORUM_DELAY_TIMEOUTS: usize = 2;
 /// The state of a leader that is stalled or resigning.
 #[derive(Debug, Default)]
 pub(crate) struct Stall {
-    /// Ticks since another member was asked to become leader.
+    /// Ticks since this leader asked another member to take over.
     ticks: Option<usize>,
     /// Whether the leader's entries fail to reach the other members.
     is_cut_off: bool,
-    /// Consecutive ticks at which the followers had committed all of this leader's late appends.
+    /// Number of consecutive ticks at which all of this leader's late appends were already committed by the followers.
     overtaken_ticks: usize,
-    /// Whether a transfer was started during those ticks. Proposals are refused during a transfer, so the leader tries
-    /// only once.
+    /// Whether a leadership transfer was started during the ticks counted in `overtaken_ticks`. Proposals are refused
+    /// during a transfer, so the leader tries only once.
     has_tried: bool,
     /// When an append last reached the disk.
     persisted_at: Duration,
-    /// Ticks as leader since `persisted_at` during which an append was pending.
+    /// Number of ticks since `persisted_at` at which the local member was the leader and had a pending append.
     sync_ticks: usize,
-    /// Whether a sync has taken over half an election timeout since the last check of the quorum.
+    /// Whether an fsync has taken more than half an election timeout since the last quorum check.
     had_slow_sync: bool,
     /// Number of ticks by which the quorum check has been postponed.
     overdue_ticks: usize,
@@ -60,7 +60,8 @@ impl Node {
         self.unsynced.front().map_or(Duration::ZERO, |append| self.now.saturating_sub(append.since))
     }
 
-    /// Whether this leader has waited too long for its disk or its links, and other members could lead.
+    /// Whether this leader is stalled: its disk hangs or its links drop entries, and another voter exists that could
+    /// lead.
     pub(crate) fn check_stalled(&mut self) -> bool {
         // On a slow disk, an append also waits for the preceding fsync.
         let silence = self.disk_wait_time().min(self.now.saturating_sub(self.stall.persisted_at));
@@ -110,9 +111,9 @@ impl Node {
         self.stall.overdue_ticks > 0
     }
 
-    /// Transfers leadership before [`DISK_STALL_MAX`] expires if the followers have committed all of the leader's late
-    /// appends for an election timeout. This shows that only the leader's disk is slow; otherwise some late append
-    /// would still be uncommitted.
+    /// Transfers leadership before [`DISK_STALL_MAX`] expires if, for a whole election timeout, all of the leader's
+    /// late appends were already committed by the followers. In that case only the leader's disk is slow. If the
+    /// followers' disks were slow too, some late append would still be uncommitted.
     pub(super) fn transfer_if_overtaken(&mut self) {
         let late = self.unsynced.iter().take_while(|append| self.now >= append.since + APPEND_LATE);
         let newest = late.filter(|append| append.has_entries).last();
@@ -157,9 +158,9 @@ impl Node {
         true
     }
 
-    /// Lets the local member resign when another member would lead better, and take over from an unfit leader.
-    /// `heartbeat` is the tick interval. The caller must then probe the members returned by
-    /// [`Self::take_probe_targets`].
+    /// Enables the fitness checks: the local member resigns if another member would be a better leader, and offers to
+    /// take over from an unfit leader. `heartbeat` is the tick interval. From now on, the caller must probe the members
+    /// returned by [`Self::take_probe_targets`].
     pub fn enable_fitness_checks(&mut self, heartbeat: Duration) {
         self.fitness = Some(Fitness::new(heartbeat, self.config.election_ticks));
     }
@@ -223,13 +224,13 @@ impl Node {
         if trouble == TransferReason::LosesLargePackets {
             self.stall.ticks = Some(0);
             self.stall.is_cut_off = true;
-            // A normal transfer waits for the successor to catch up, which cannot happen here. The election protects
-            // committed entries.
+            // A normal transfer waits for the successor to catch up, which is impossible while large packets are lost.
+            // Skipping that wait is safe, because raft's election rules protect committed entries.
             self.raw.raft.send_timeout_now(successor);
         }
     }
 
-    /// Whether this member has just given up the leadership, and starts no election yet.
+    /// Whether the local member has just resigned as leader, and must not start an election yet.
     pub(super) fn defers_campaign(&self) -> bool {
         self.fitness.as_ref().is_some_and(|fitness| fitness.defers_campaign(self.now))
     }

@@ -18,18 +18,20 @@ pub struct Config {
     pub election_ticks: usize,
     /// Whether a pre-vote round comes first (`--pre-vote`).
     pub pre_vote: bool,
-    /// Whether a leader that is down is replaced at once, and proposals are bound to a term.
+    /// Whether to replace a leader that is down without waiting for the election timeout, and to bind forwarded
+    /// proposals to a term.
     pub fast_failover: bool,
-    /// Whether this member leads only while no other can.
+    /// Whether the local member acts as leader only while no other member can.
     pub avoids_leadership: bool,
-    /// Applied entries that are kept for slow followers (`--snapshot-catchup-entries`), up to 64 MiB. A follower that
-    /// is further behind gets a snapshot. A lone member keeps none.
+    /// Number of applied entries to retain for slow followers (`--snapshot-catchup-entries`), up to 64 MiB. A follower
+    /// that is further behind is sent a snapshot. A single-member cluster retains no entries.
     pub catch_up_entries: usize,
     /// Limits on the messages in flight to a follower.
     pub flow: FlowLimits,
     /// A number that differs on each start of the member. It is part of every read id.
     pub boot: u64,
-    /// Computes election timeouts from seed, member and term instead of random numbers; for simulations.
+    /// If set, election timeouts are derived from this seed, the member id and the term instead of being random. Used
+    /// by simulations.
     pub seed: Option<u64>,
 }
 
@@ -44,20 +46,21 @@ impl Config {
 /// The state on disk when the member starts.
 ///
 /// The member may have crashed after recording a received snapshot in the WAL, but before the snapshot replaced the
-/// store. The caller then opens the WAL at that snapshot mark first, and replaces the store afterwards. Opening the WAL
-/// also fsyncs it; otherwise a second crash could lose part of what was read. If a mark has no snapshot, it is older
-/// than the WAL's entries, and the caller opens the WAL at the previous mark.
+/// database. In that case, the caller first opens the WAL at that snapshot record, and then replaces the database.
+/// Opening the WAL also fsyncs it; otherwise a second crash could lose part of what was read. If the snapshot for a
+/// record is missing, the record is older than the WAL's entries, and the caller opens the WAL at the previous snapshot
+/// record.
 #[derive(Debug, Clone)]
 pub struct InitialState {
     /// Last hard state of the log.
     pub hard_state: HardState,
-    /// The entry before the first one in `entries`.
+    /// The index and term of the entry that precedes `entries`.
     pub mark: EntryId,
     /// All entries of the log after the mark.
     pub entries: Vec<Entry>,
     /// Members at index `applied`; empty for a member that has yet to join.
     pub conf_state: raftpb::ConfState,
-    /// The store has the entries up to this index. They are not returned again.
+    /// The database's applied index. Entries up to this index are not returned as committed again.
     pub applied: u64,
 }
 
@@ -73,7 +76,7 @@ pub struct SoftState {
 /// A member's role in the current term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Follows a leader, also as a learner.
+    /// Follows a leader. Learners also have this role.
     Follower,
     /// Asks for votes or pre-votes.
     Candidate,
@@ -92,8 +95,8 @@ pub struct Output {
     /// A write for the WAL's [`Writer`](crate::Writer). The caller calls [`Node::persisted`] once it is on disk. Never
     /// set in a single-member cluster.
     pub append: Option<Append>,
-    /// A received snapshot must replace the store. Its mark is in the log already. The caller calls [`Node::applied`]
-    /// with its index afterwards.
+    /// A received snapshot that must replace the database. Its snapshot record is already in the WAL. After installing
+    /// the snapshot, the caller calls [`Node::applied`] with the snapshot's index.
     pub snapshot: Option<SnapshotMark>,
     /// Entries to apply, in index order.
     pub committed: Vec<Entry>,

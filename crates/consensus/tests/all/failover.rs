@@ -1,4 +1,5 @@
-//! A leader that is down is replaced without a tick, and a bound proposal is appended at most once.
+//! Tests that a leader that is down is replaced without waiting for a tick, and that a proposal bound to a term is
+//! appended at most once.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -80,7 +81,7 @@ fn no_order_of_the_messages_makes_five_members_wait_for_the_election_timeout() {
         while !unaware.is_empty() || !group.held.is_empty() {
             let next = rng.below_u64((unaware.len() + group.held.len()) as u64) as usize;
             if let Some(chosen) = group.held.get(next) {
-                // Each link keeps its order.
+                // Messages between the same two members are delivered in order.
                 let link = |of: &Message| (of.from(), of.to());
                 let first = group.held.iter().position(|of| link(of) == link(chosen)).unwrap();
                 let message = group.held.remove(first);

@@ -37,7 +37,7 @@ fn a_follower_that_does_not_answer_has_a_bounded_number_of_bytes_under_way() {
     let sent = sent_to_2(&mut group, 100);
     assert_eq!(bytes(&sent), 64 * LARGE);
 
-    // Acknowledged bytes free the same amount of window.
+    // Each acknowledged byte frees one byte of the window.
     for message in filter_by_type(&sent, MessageType::MsgApp).into_iter().take(10) {
         let _ = group.at(2).node.step(message);
     }
@@ -61,7 +61,8 @@ fn few_larger_entries_reach_the_limit_of_bytes_and_many_small_ones_that_of_messa
 #[test]
 fn a_follower_whose_answers_were_lost_is_asked_again_and_answers() {
     let voters = [1, 2, 3];
-    // Otherwise the leader would first probe for the end of the follower's log, and detect the loss that way.
+    // Retain enough entries. Otherwise the leader would first probe for the end of the follower's log, and detect the
+    // loss that way.
     let member = |id| {
         let config = Config { catch_up_entries: 5000, ..crate::support::config(id) };
         (id, Member::from_config(&config, &voters, &[]))

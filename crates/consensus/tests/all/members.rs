@@ -33,7 +33,7 @@ fn all_four_changes_travel_in_etcds_bytes_from_a_leader_and_from_a_follower() {
             assert_eq!(carried.r#type, Some(EntryType::EntryConfChange.into()));
             group.wire.extend(sent);
             group.run();
-            // Followers hear of the commit with the next message.
+            // Followers learn the new commit index from the leader's next message.
             group.tick(1);
             group.run();
             for id in [1, 2, 3] {

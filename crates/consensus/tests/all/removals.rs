@@ -42,7 +42,7 @@ fn a_removed_leader_tells_the_one_that_is_left_until_it_knows() {
     assert_eq!(group.at(2).texts(), ["on"]);
 }
 
-/// Simulates a restart, after which the removed member no longer knows that it was leader.
+/// Drops the removed member's appends to simulate a restart, after which it no longer knows that it was the leader.
 #[test]
 fn a_removed_member_that_is_asked_for_its_vote_says_what_is_committed() {
     let mut group = removed_without_a_word();
@@ -129,7 +129,7 @@ fn what_is_proposed_where_the_leader_was_removed_waits_for_the_next_one() {
     assert_eq!(group.at(leader).texts(), ["kept"]);
 }
 
-/// The second removal was sent before its sender knew that it had been removed itself.
+/// Member 2 proposes the removal of member 1 before it learns that it has been removed itself.
 #[test]
 fn a_forwarded_removal_of_the_last_voter_is_dropped() {
     let mut group = Group::led_by(1, &[1, 2]);

@@ -194,7 +194,8 @@ fn a_store_ahead_of_its_log_is_refused() {
     assert!(matches!(refused, Some(Error::StoreAheadOfLog { applied: 5, last: 0 })));
 }
 
-/// A change of only the commit index is not fsynced. raft-rs panics if the applied index exceeds the commit index.
+/// The commit index on disk can lag behind the applied index, because a write that changes only the commit index is not
+/// fsynced. raft-rs would panic if it were started in that state.
 #[test]
 fn a_store_ahead_of_the_synced_commit_index_counts_as_committed() {
     let entry = |index| Entry { term: 1, index, ..Entry::default() };

@@ -19,7 +19,7 @@ fn message(kind: MessageType, from: u64, term: u64) -> Message {
 
 #[test]
 fn a_member_that_holds_its_campaign_back_votes_after_an_election_timeout_and_not_before() {
-    // Some of the seeds give the shortest election timeout.
+    // Try many seeds, so that some of them produce the shortest possible election timeout.
     for seed in 0..50 {
         for (ticks, votes) in [(ELECTION_TICKS - 1, 0), (ELECTION_TICKS, 1)] {
             let mut member =

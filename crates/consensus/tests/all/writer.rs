@@ -66,7 +66,7 @@ fn a_commit_index_and_a_checkpoint_are_written_once() {
 
 #[test]
 fn entries_stay_for_slow_followers_up_to_a_quarter_of_the_free_space() {
-    // Each entry fills a segment and gets a checkpoint. Returns the number of segments that stay.
+    // Each entry fills a segment and is followed by a checkpoint. Returns the number of segments that remain.
     let segments = |kept: u64, free: Option<usize>| {
         let disk = SimDisk::new();
         let mut writer = writer(&disk);

@@ -139,7 +139,7 @@ pub(crate) struct Group {
     pub(crate) wire: VecDeque<Message>,
     /// Partitioned members. Messages to and from them are dropped.
     pub(crate) cut: BTreeSet<u64>,
-    /// Messages that were kept back.
+    /// Messages that `run_holding` has withheld from delivery.
     pub(crate) held: Vec<Message>,
     pub(crate) now: Duration,
 }

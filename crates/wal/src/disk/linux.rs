@@ -14,7 +14,8 @@ use rustix::io::Errno as Failed;
 
 use super::portable;
 
-/// With the mount option `discard`, syncs wait up to a millisecond for each freed megabyte.
+/// Space is freed in steps of this size, because with the `discard` mount option, an fsync waits up to a millisecond
+/// for each freed megabyte.
 const FREE_STEP_BYTES: u64 = 4 << 20;
 const FREE_STEP_PAUSE: Duration = Duration::from_millis(2);
 
@@ -33,7 +34,7 @@ pub(super) fn free_in_steps(file: &File) -> io::Result<()> {
 pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes) {
         Ok(()) => Ok(()),
-        // As in etcd, this is not an error. The file still gets its length, and its blocks are allocated when they are
+        // As in etcd, this is not an error. The file's length is still set, and its blocks are allocated when they are
         // written.
         Err(Failed::OPNOTSUPP | Failed::INTR | Failed::NOSYS) => portable::reserve(file, bytes),
         Err(errno) => Err(errno.into()),
@@ -67,9 +68,10 @@ pub(super) fn lock(file: &File) -> io::Result<()> {
     }
 }
 
-/// An open file description lock on the whole file. etcd takes the same lock on a segment, and uses `flock` if the
-/// system has no such locks. It conflicts with a second lock in this process and with record locks. Do not take both
-/// kinds on one file: NFS treats them as two owners of one lock.
+/// Describes an open file description (OFD) lock on the whole file. etcd takes the same lock on a segment, and falls
+/// back to `flock` on systems without OFD locks. An OFD lock conflicts with a second OFD lock in the same process, and
+/// with POSIX record locks. Do not take both an OFD lock and `flock` on one file: NFS treats them as two owners of the
+/// same lock.
 #[allow(
     clippy::cast_possible_truncation,
     reason = "the constants fit into the fields they are for"

@@ -1,9 +1,11 @@
 //! The interface between the log and the disk.
 //!
-//! [`Disk`] is the name space, [`DiskFile`] an open file; [`RealDisk`] implements both on the operating system, the
-//! simulator implements them in memory and loses what was not synced. Nothing here buffers: after
-//! [`DiskFile::write_at`] returns, every reader of the file sees the bytes, and only [`DiskFile::sync_data`] makes them
-//! survive a power cut. Names survive one only after [`Disk::sync_dir`] on their directory.
+//! [`Disk`] provides the operations on paths, and [`DiskFile`] is an open file. [`RealDisk`] implements both with the
+//! operating system's files. The simulator implements them in memory, and discards unsynced data in a crash.
+//!
+//! Implementations do not buffer: after [`DiskFile::write_at`] returns, every reader of the file sees the bytes. The
+//! bytes survive a power failure only after [`DiskFile::sync_data`]. Directory entries survive a power failure only
+//! after [`Disk::sync_dir`] on their directory.
 
 #[cfg(target_os = "linux")]
 mod linux;
@@ -60,7 +62,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// An open file with access at any offset. Methods take `&self`: a handle may be shared.
+/// An open file that supports reads and writes at any offset. Methods take `&self`, so a handle may be shared.
 pub trait DiskFile: Send + Sync + 'static {
     /// Reads into `buf` from `offset`; less than `buf.len()` bytes only at the end of the file.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
@@ -69,7 +71,7 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Makes the contents and the length durable. After an error, the state of all writes since the last successful
     /// sync is unknown, even if a retry succeeds.
     fn sync_data(&self) -> io::Result<()>;
-    /// Cuts the file, or extends it by zeros without reserving space.
+    /// Truncates the file, or extends it with zeros without preallocating space.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
     /// Preallocates the first `reserved` bytes, even past the end of the file. A file shorter than `len` is extended
     /// with zeros.
@@ -84,17 +86,18 @@ pub trait DiskFile: Send + Sync + 'static {
     fn try_lock(&self) -> io::Result<bool>;
     /// Takes the file's exclusive lock, waiting as long as it takes.
     fn lock(&self) -> io::Result<()>;
-    /// Like [`Self::try_lock`], with the kind of lock that etcd takes on a WAL segment. On Linux, that differs from the
-    /// lock on its database.
+    /// Like [`Self::try_lock`], but takes the kind of lock that etcd takes on a WAL segment. On Linux, etcd uses a
+    /// different kind of lock for its database.
     fn try_lock_segment(&self) -> io::Result<bool> {
         self.try_lock()
     }
-    /// As [`Self::try_lock_segment`], waiting as long as it takes.
+    /// Like [`Self::try_lock_segment`], but blocks until the lock is available.
     fn lock_segment(&self) -> io::Result<()> {
         self.lock()
     }
-    /// Gradually frees the space of a durably removed file, to avoid stalling fsyncs of other files. This has no effect
-    /// on data that others can read. Closing the file frees the rest.
+    /// Gradually frees the space of a file whose removal is durable, to avoid stalling fsyncs of other files. Data that
+    /// is still readable through another handle or hard link is left intact. Closing the file frees any remaining
+    /// space.
     fn free_in_steps(&self) -> io::Result<()> {
         Ok(())
     }

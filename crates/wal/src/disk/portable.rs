@@ -5,7 +5,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 
-/// The unit in which the system counts the space of a file.
+/// The unit of the block count in a file's metadata.
 const BLOCK_BYTES: u64 = 512;
 
 /// Preallocates `bytes` if the system can, without changing the file's length. On macOS, rustix's `fallocate` sets the
@@ -47,7 +47,7 @@ pub(super) fn next_data(_: &File, offset: u64) -> io::Result<u64> {
     Ok(offset)
 }
 
-/// A reader takes a shared lock, which keeps writers out.
+/// Tries to take an exclusive or shared lock. Readers take a shared lock, which excludes writers.
 pub(super) fn try_lock(file: &File, exclusive: bool) -> io::Result<bool> {
     match if exclusive { file.try_lock() } else { file.try_lock_shared() } {
         Ok(()) => Ok(true),

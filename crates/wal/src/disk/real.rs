@@ -116,7 +116,7 @@ impl Disk for RealDisk {
 #[derive(Debug)]
 pub struct RealFile {
     file: File,
-    /// Whether the file is open for writing. Some file systems give an exclusive lock only then.
+    /// Whether the file is open for writing. Some file systems grant an exclusive lock only on a writable file.
     is_writable: bool,
 }
 
@@ -143,7 +143,8 @@ impl DiskFile for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        // On macOS, the standard library syncs files and directories with `F_FULLFSYNC`, which also empties the disk's cache.
+        // On macOS, the standard library syncs files and directories with `F_FULLFSYNC`, which also flushes the disk's
+        // cache.
         self.file.sync_data()
     }
 

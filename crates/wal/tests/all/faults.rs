@@ -143,7 +143,7 @@ fn append(wal: &mut Wal<Faulty>, bytes: u64) -> Result<(), Error> {
     wal.save(Some(&HardState { term: 1, vote: 1, commit: index }), &[entry], false)
 }
 
-/// Fills the segment, and marks a snapshot in the next one. Returns the index of the snapshot.
+/// Fills the current segment, and writes a snapshot mark to the next segment. Returns the index of the snapshot.
 fn outdate_a_segment(wal: &mut Wal<Faulty>) -> u64 {
     append(wal, SEGMENT).unwrap();
     append(wal, 1).unwrap();
@@ -238,7 +238,7 @@ fn a_segment_that_could_not_be_reserved_early_is_made_when_it_is_needed() {
 
 #[test]
 fn segments_are_shorter_on_a_small_volume() {
-    // A segment and the megabyte after it take at most an eighth of the free space.
+    // A segment, plus the extra megabyte preallocated after it, occupies at most an eighth of the free space.
     let free_for = |segment: u64| 8 * (segment + (1 << 20));
     for (free, expected) in [
         (free_for(SEGMENT), SEGMENT),

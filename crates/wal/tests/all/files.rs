@@ -1,4 +1,4 @@
-//! What the log expects of the operating system's files.
+//! Tests of the file system behavior on which the WAL relies.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 

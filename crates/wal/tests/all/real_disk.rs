@@ -49,7 +49,7 @@ fn names(dir: &Path) -> Vec<String> {
     RealDisk.list(dir).unwrap()
 }
 
-/// Entries 1..=40 of 1000 bytes, each with a state that commits it: three segments.
+/// Writes entries 1 to 40, each with 1000 bytes and a hard state that commits it. They occupy three segments.
 fn three_segments(wal: &mut Wal) {
     for index in 1..=40 {
         wal.save(Some(&state(index)), &[entry(index, 1000)], false).unwrap();
@@ -270,7 +270,7 @@ fn a_log_that_is_held_is_refused_at_once_or_waited_for() {
             Wal::open(RealDisk, &dir, &SnapshotMark::default(), &options).map(|(_, read)| read)
         }
     });
-    // The second opener may already be waiting, but must still read this write.
+    // The other thread may already be waiting to open the WAL, but must still see this write.
     wal.save(Some(&state(1)), &[entry(2, 9)], false).unwrap();
     drop(wal);
     let contents = waiting.join().unwrap().unwrap();

@@ -171,7 +171,7 @@ fn a_segment_must_begin_with_the_checksum_of_the_one_before() {
     let second = &segments(ours.path())[1];
     std::fs::copy(&segments(theirs.path())[1], second).unwrap();
     assert!(matches!(damage(ours.path()), Damage::Crc { .. }));
-    // The type of the first record.
+    // Corrupt the type of the segment's first record.
     change(second, |bytes| bytes[9] = 3);
     assert_eq!(damage(ours.path()), Damage::OutOfPlace { kind: 3 });
 }

@@ -1,13 +1,14 @@
-//! Detects a leader that is unfit even though its heartbeats arrive, and finds a better successor.
+//! Detects a leader that is starved of CPU or loses large packets even though its heartbeats arrive, and finds a better
+//! successor.
 //!
 //! ```text
 //! the leader's ticks are late ───────────────────────────┬─> its heartbeats ask for offers
 //! a voter is stuck ──> the leader's large probes vanish ─┘                  │
 //!  TransferDecision <── offer, in the response <── a follower's large probes reach a quorum without the leader
 //! ```
-//! A leader transfers leadership only to a follower that has offered to lead. It therefore remains leader if all
-//! members have the same problem, or if its peers run etcd. This module makes the decision, and `stall.rs` carries it
-//! out. Time is measured in rounds. A round lasts one election timeout, but at least one second.
+//! A leader transfers leadership only to a follower that has offered to lead. The leader therefore stays in office if
+//! all members have the same problem, or if its peers run etcd. This module makes the decision, and `stall.rs` performs
+//! the transfer. Time is measured in rounds. A round lasts one election timeout, but at least one second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -18,13 +19,14 @@ use crate::message::LeadershipOffer;
 mod tests;
 
 const ROUND_MIN: Duration = Duration::from_secs(1);
-/// A leader is starved of CPU if its mean tick delay reaches this in each of [`WINDOW_ROUNDS`] rounds. A single long
-/// pause counts as one round.
+/// A leader counts as starved of CPU if its mean tick delay reaches this value in each of [`WINDOW_ROUNDS`] rounds. A
+/// single long pause counts as one round.
 const STARVED_LATENESS: Duration = Duration::from_millis(75);
 const WINDOW_ROUNDS: usize = 5;
-/// A leader requests offers after this many late rounds.
+/// A leader requests leadership offers after this many rounds in which its ticks were late.
 const OFFER_REQUEST_ROUNDS: usize = 3;
-/// A successor's tick delay must be at most the leader's divided by this, and at most [`SUCCESSOR_LATENESS_MAX`].
+/// A successor's tick delay must not exceed the leader's tick delay divided by this value, nor
+/// [`SUCCESSOR_LATENESS_MAX`].
 const SUCCESSOR_LATENESS_DIVISOR: u32 = 10;
 const SUCCESSOR_LATENESS_MAX: Duration = Duration::from_millis(20);
 /// A leader resigns after this many rounds in which it receives prompt offers but no quorum responds to its large
@@ -34,8 +36,8 @@ const OFFERED_ROUNDS: u32 = 2;
 const STALE_ROUNDS: u32 = 2;
 /// Number of rounds to wait before probing again after a quorum has responded to a probe.
 const PROBE_COOLDOWN_ROUNDS: u32 = 3;
-/// Number of rounds for which a member does not campaign after resigning. It may have the longest log, and would
-/// otherwise win again.
+/// Number of rounds for which a member does not campaign after resigning. The member may have the longest log, and
+/// would otherwise win the election again.
 const YIELD_ROUNDS: u32 = 4;
 /// Rounds for which a member that has resigned makes no offers, and does not try to resign again in the same term.
 const RESIGN_COOLDOWN_ROUNDS: u32 = 60;
@@ -92,14 +94,14 @@ pub(super) struct Fitness {
     resigned_at: Option<Duration>,
 }
 
-/// Measures how far the local member's ticks and apply lag behind.
+/// Measures how late the local member's ticks are, and records recent commit indexes to detect lag.
 #[derive(Debug, Default)]
 struct TickStats {
     /// When the current round began, and the number of ticks since.
     current: Option<(Duration, u32)>,
     /// The mean lateness of the ticks in each of the last rounds, the newest first.
     lateness: VecDeque<Duration>,
-    /// The commit index at the beginning of this round, and of the one before it.
+    /// The commit index at the start of the current round, and at the start of the previous round.
     commits: [u64; 2],
 }
 
@@ -185,7 +187,8 @@ impl LeaderState {
             .any(|one| now >= one.last_progress_at.min(one.last_response_at) + round)
     }
 
-    /// Among the followers whose offer satisfies `fits`, picks the one with the most entries. Ties go to the nearest.
+    /// Returns the follower with the longest log among those whose offer satisfies `fits`. Ties go to the follower that
+    /// has answered the most recent heartbeat, which is the nearest follower.
     fn best_successor(&self, fits: impl Fn(&Follower, LeadershipOffer) -> bool) -> Option<u64> {
         let ranks = self.followers.iter().filter_map(|(id, follower)| {
             let offer = follower.offer.filter(|offer| fits(follower, *offer))?;
@@ -208,7 +211,7 @@ impl Fitness {
         self.probe_passed_at.retain(|_, at| now < *at + stale);
         let leading = self.leading.take().filter(|leading| leading.term == facts.term);
         self.can_lead = !facts.is_leader && self.check_can_lead(facts);
-        // A successor needs a quorum without this leader.
+        // A successor must be able to form a quorum without the current leader.
         if !facts.is_leader || facts.peers.len() <= facts.peers_for_quorum {
             return None;
         }
@@ -249,7 +252,8 @@ impl Fitness {
         if !leading.requests_offers {
             return None;
         }
-        // On a link that is merely congested, heartbeats wait in the same queue as the probes.
+        // Only prompt offers count. On a link that is merely congested, heartbeats wait in the same queue as the
+        // probes, so the offers are late too.
         let prompt = leading
             .best_successor(|_, offer| now <= offer.requested_at + self.heartbeat + round / 2);
         if let Some(doubt) = leading.link_check.as_mut().filter(|_| probes_vanish) {
@@ -321,7 +325,8 @@ impl Fitness {
         std::mem::take(&mut self.probes.0)
     }
 
-    /// Records that a large probe succeeded after `took`, or was refused. A refusal is no evidence of packet loss.
+    /// Records the result of a large probe. `took` is the duration of a successful probe, or `None` if the probe was
+    /// refused. A refusal is not evidence of packet loss.
     pub(super) fn on_probe_result(&mut self, peer: u64, took: Option<Duration>, now: Duration) {
         if took.is_some_and(|took| took <= self.round / 2) {
             self.probe_passed_at.insert(peer, now);
@@ -363,7 +368,7 @@ impl Fitness {
         }
     }
 
-    /// Whether the local member has just resigned, and lets the others campaign first.
+    /// Whether the local member has just resigned, and therefore lets the other members campaign first.
     pub(super) fn defers_campaign(&self, now: Duration) -> bool {
         self.resigned_at.is_some_and(|at| self.within(YIELD_ROUNDS, at, now))
     }
