@@ -1,4 +1,4 @@
-//! Prevents creating an empty store in a directory whose subdirectory already contains one.
+//! Prevents creating an empty database in a directory that already has a database in a subdirectory.
 //!
 //! etcd packages keep their data in a directory such as `/var/lib/etcd/default`. A server started on `/var/lib/etcd` by
 //! mistake would come up empty, and its clients would conclude that all data was lost.
@@ -37,7 +37,7 @@ mod tests {
 
     use super::*;
 
-    /// A disk with a store in `/data/default`, and with these directories.
+    /// Returns a disk with a database in `/data/default`, and with the given additional directories.
     fn disk(directories: &[&str]) -> SimDisk {
         let disk = SimDisk::new();
         for directory in directories.iter().chain(&["/data/default/member/snap"]) {

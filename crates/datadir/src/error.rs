@@ -88,7 +88,7 @@ pub enum StartError {
     StoreBehindLog {
         /// The log's directory.
         dir: PathBuf,
-        /// Index of the store.
+        /// The database's applied index.
         applied: u64,
     },
     /// A data directory of etcd cannot be converted, and is unchanged.
@@ -147,7 +147,7 @@ pub enum StartError {
     /// The initial corruption check could not read the whole store.
     #[error("{member} failed to fetch hash ({reason})")]
     NoHash {
-        /// This member.
+        /// The local member.
         member: String,
         /// The store's error message.
         reason: String,
@@ -155,7 +155,7 @@ pub enum StartError {
     /// The initial corruption check found a peer with the same history but different data.
     #[error("{member} found data inconsistency with peers")]
     Inconsistent {
-        /// This member.
+        /// The local member.
         member: String,
     },
     /// `--memory-mlock` is set, but memory cannot be locked.

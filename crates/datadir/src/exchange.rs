@@ -1,6 +1,7 @@
 //! Converts a data directory for etcd in place if `member`, `member/wal` or `member/snap` is a link or a mount point.
 //!
-//! These directories must stay, so their files are exchanged. Each file stays on its file system.
+//! Such directories cannot be renamed, so the files inside them are exchanged instead. No file moves to another file
+//! system.
 //!
 //! ```text
 //! export ──> wal/wal.restore, snap/snap.restore
@@ -8,8 +9,8 @@
 //! marker member.moving-in:   the exported files ──> wal, snap
 //! ```
 //! Invariants:
-//! - A marker exists only after a complete export, and its step can be repeated.
-//! - The store is replaced last, so etcd refuses the directory until all files are its own.
+//! - A marker is created only after the export is complete. The step that a marker stands for can safely be repeated.
+//! - etched's database file is replaced last, so etcd refuses to start on the directory until all files are in place.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -80,7 +81,8 @@ impl Exchange {
         Ok(())
     }
 
-    /// Performs the remaining steps. `source` keeps the store locked until it is replaced.
+    /// Performs the remaining steps of the exchange. `source` holds the lock on etched's database until just before
+    /// that file is replaced.
     pub(crate) fn finish(&self, source: Option<SourceDirectory>) -> Result<(), ExportError> {
         let [first, second] = [MOVING_OUT, MOVING_IN].map(|marker| self.data_dir.join(marker));
         if first.try_exists().map_err(io_error("stat", &first))? {

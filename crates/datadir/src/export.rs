@@ -5,19 +5,19 @@
 //!             log: ids, hard state, entries after A ──> <out-dir>/member.restore/wal   ─┤
 //! <out-dir>/member <──── one rename, after all is synced and checked ───────────────────┘
 //! ```
-//! etcd starts with the store at index A and applies the later entries of the log, as etched would. The export
-//! preserves the ids, term, vote and all acknowledged entries, so it is also safe in a multi-member cluster. The new
-//! log starts at A, as if its older segments had been purged. A peer that needs earlier entries is sent a snapshot.
-//! etcd before 3.7 also needs a `.snap` file at A, and [versions that it knows](crate::release).
+//! etcd starts with the database at index A and applies the later WAL entries, as etched would. The export preserves
+//! the ids, term, vote and all acknowledged entries, so it is also safe in a multi-member cluster. The new WAL starts
+//! at A, as if its older segments had been purged. A peer that needs earlier entries is sent a snapshot. Releases older
+//! than etcd 3.7 also need a `.snap` file at A, and [a cluster version that they support](crate::release).
 //!
 //! Invariants:
 //! - The source is never modified. It is locked in the same way as by a server, so it cannot change during the export.
 //! - `member` appears atomically, after it has passed the same checks as a conversion from etcd.
-//! - `member.restore` is also the name of an unfinished restore, so etched refuses to start from it. The next export
-//!   removes it.
+//! - An unfinished restore uses the same name, `member.restore`, so etched refuses to start from an unfinished export.
+//!   The next export removes that directory.
 //!
-//! An export buffers one page per level of the database, and the log entries after the store's index. If there are such
-//! entries and the version must be lowered, it also holds the key index in memory.
+//! An export holds in memory one page for each level of etcd's B+tree, and the WAL entries after index A. If there are
+//! such entries and the cluster version must be lowered, the export also holds the key index in memory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -116,14 +116,14 @@ pub enum ExportError {
     /// There are two logs.
     #[error(transparent)]
     TwoLogs(#[from] TwoLogs),
-    /// The directory of a server that has never written an entry.
+    /// The source directory belongs to a server that has never written an entry.
     #[error("nothing was ever written to {}: start etcd on an empty directory instead", dir.display())]
     Nothing {
         /// The data directory.
         dir: PathBuf,
     },
-    /// The store is older than the last snapshot mark of the log: a received snapshot was not installed, or an old copy
-    /// of the store was put back.
+    /// The database is older than the last snapshot mark in the WAL. Either a received snapshot was not installed, or
+    /// the database was replaced with an old copy.
     #[error(
         "the database is at index {store}, but its WAL continues after index {mark}: start etched on this data \
          directory once more, and stop it once it is serving"
@@ -141,7 +141,7 @@ pub enum ExportError {
     Term {
         /// Index of the store.
         index: u64,
-        /// Term of the entry there.
+        /// The term that the database has recorded for that index.
         term: u64,
     },
     /// The exported directory failed validation.
@@ -175,8 +175,8 @@ pub fn export(plan: &Export, progress: &Arc<Progress>) -> Result<Exported, Expor
     export_for(Release::OWN, plan, progress).map(|(made, _)| made)
 }
 
-/// Like [`export`], for the given etcd release. Also returns whether the member now has a lower cluster version than
-/// its peers. If so, it must not start until they have been stopped and exported too.
+/// Like [`export`], but targets the given etcd release. Also returns whether the exported member has a lower cluster
+/// version than its peers. If so, the member must not start until its peers have been stopped and exported too.
 ///
 /// # Errors
 /// Same as [`export`].
@@ -210,7 +210,8 @@ pub fn export_for(
     Ok((made?, needs_all))
 }
 
-/// Restores a snapshot for a new cluster of this release of etcd. The log is always in the data directory.
+/// Restores a snapshot as an etcd data directory for a new cluster that runs `release`. The WAL is always placed in the
+/// data directory.
 ///
 /// # Errors
 /// [`ExportError`]. Then nothing is left behind except an empty directory.
@@ -249,7 +250,7 @@ fn check_no_overlap(plan: &Export) -> Result<(), ExportError> {
     Ok(())
 }
 
-/// Rejects data that etched itself would not serve. etcd would ignore these marker files.
+/// Fails if a marker file shows that etched itself would not serve this data. etcd would ignore these marker files.
 fn check_no_marker(paths: &Paths) -> Result<(), ExportError> {
     for (marker, fault) in [
         (paths.member.join(paths::OUTVOTED), "has other data than a quorum"),
@@ -268,8 +269,8 @@ fn check_no_marker(paths: &Paths) -> Result<(), ExportError> {
     Ok(())
 }
 
-/// Returns whether the marker records only a failed read of the store. Such a fault may be transient. If it is not, the
-/// export hits it again, because it reads every record.
+/// Returns whether the marker file records only a failed read of the database. Such a fault may be transient. A
+/// permanent fault makes the export fail anyway, because the export reads every record.
 fn is_store_damage(marker: &Path) -> bool {
     const PREFIX: &[u8] = br#"{"kind":"store","#;
     let mut start = [0; PREFIX.len()];
@@ -366,7 +367,7 @@ impl SourceDirectory {
                 entry.data = data;
                 is_lower = true;
             } else if V2Request::from_entry(entry).is_some_and(|old| old.is_client_write()) {
-                // This member has no v2 data, and etcd 3.6 would panic.
+                // Replace the v2 write with a no-op: this member has no v2 data, and etcd 3.6 would panic on the write.
                 entry.data = request_without_effect();
             }
         }
@@ -380,8 +381,8 @@ impl SourceDirectory {
         Ok(is_lower && (followed.is_err() || cluster.members.len() > 1))
     }
 
-    /// Replaces unapplied requests that etched would reject with no-ops, because an older etcd would apply some of
-    /// them. Rejection depends only on the raft log, so all members replace the same entries.
+    /// Finds the unapplied requests that etched would reject, and replaces them with no-ops, because an older etcd
+    /// would apply some of them. Rejection depends only on the raft log, so all members replace the same entries.
     fn drop_refused_requests(&mut self) -> Result<(), StartError> {
         let loaded = LoadedStore::read(OFFLINE_LEASE_OPTIONS, &self.storage, None)?;
         let (mut applier, _) = loaded.into_offline_applier();
@@ -482,8 +483,8 @@ impl SourceDirectory {
         for batch in batches(self.unapplied_entries()) {
             wal.save(None, batch, true)?;
         }
-        // Written after the entries, because its commit index may cover them. Everything in the store is committed,
-        // even if the old log does not say so yet.
+        // Write the hard state after the entries, because its commit index may cover them. Everything in the database
+        // is committed, even if the old WAL has not recorded that yet.
         let HardState { term: newest, vote, commit } = log.hard_state;
         let hard_state = HardState { term: newest.max(term), vote, commit: commit.max(index) };
         wal.save(Some(&hard_state), &[], true)?;
@@ -497,12 +498,13 @@ impl SourceDirectory {
     }
 }
 
-/// Returns an alarm query, which serves as a no-op. etcd would take an empty entry for the start of a new term.
+/// Returns an alarm query, which serves as a no-op. An empty entry is unsuitable, because etcd would interpret it as
+/// the start of a new term.
 fn request_without_effect() -> Bytes {
     encode_message(0, RequestKind::Alarm, &AlarmRequest::default())
 }
 
-/// Splits the entries into batches of about [`BATCH_BYTES`], or of one larger entry.
+/// Splits the entries into batches of about [`BATCH_BYTES`]. A batch can be larger if it contains a large entry.
 fn batches(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;

@@ -1,11 +1,12 @@
 //! Fills a new store from a database of etcd, bucket by bucket, in large commits.
 //!
 //! ```text
-//! Database ──every bucket──> Import ──commits of 2 MiB──> thread ──> Storage, at no index yet
+//! Database ──every bucket──> Import ──commits of 2 MiB──> writer thread ──> Storage, no applied index yet
 //! ```
-//! Copies all buckets, without the position in the old log and, for a new cluster, without its members.
-//! [`Import::source_applied`] has that position. One commit is filled and encoded while earlier ones are written. The caller makes the
-//! last, durable commit. Without a store, only the database is checked.
+//! All buckets are copied, except for the source's raft log position and, for a new cluster, the source's members. The
+//! log position is available in [`Import::source_applied`]. The next commit is filled and encoded while earlier commits
+//! are written. The caller makes the final, durable commit. If no target storage is given, the source database is only
+//! validated.
 
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{Builder, Scope, ScopedJoinHandle};
@@ -21,11 +22,11 @@ use etched_storage::{
 
 use crate::known_versions::supported_version;
 
-/// Maximum revision that a restore accepts. It is half the limit at startup, so a member can still restart after any
-/// realistic number of writes.
+/// Maximum revision that a restore accepts. It is half of the maximum that startup accepts, so a restored member can
+/// still restart after any realistic number of writes.
 pub const REVISION_MAX: i64 = etched_mvcc::Revision::MAIN_MAX / 2;
 
-/// The options for the file of a new store that will be filled.
+/// Returns the options for creating a database file that an import will fill.
 pub fn options() -> Options {
     Options {
         unsynced_bytes: FillLimits::DEFAULT.sync_bytes,
@@ -48,7 +49,7 @@ pub enum ImportError {
         "{0} is nothing that this version of etched recognizes: it was written by a newer etcd, or by another program"
     )]
     Unknown(String),
-    /// The revision would exceed the highest one.
+    /// Bumping the revision would exceed the maximum revision.
     #[error("revision {latest} cannot be raised by {bump}")]
     Revision {
         /// The revision of the last record.
@@ -70,17 +71,18 @@ impl From<etched_storage::Error> for ImportError {
     }
 }
 
-/// Which members the new store gets.
+/// Whether an import copies the source database's membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Members {
-    /// The members of the database.
+    /// The source database's members are imported.
     Kept,
-    /// The store gets new members. The database's current and removed members are not imported.
+    /// The caller supplies new members. The source database's current and removed members are not imported.
     Replaced,
 }
 
 /// Fills the empty `storage` with everything that `feed` passes to the [`Import`]. All commits have been written on
-/// return. Each record is also added to `indexing`, which is set to `None` if it grows too large.
+/// return. Each record is also added to the key index in `indexing`. If that index grows too large, `indexing` is set
+/// to `None`.
 ///
 /// # Errors
 /// [`ImportError`].
@@ -121,7 +123,7 @@ struct CommitWriter<'scope> {
 }
 
 impl<'scope> CommitWriter<'scope> {
-    /// None if the system cannot start a thread. The thread ends at its first error.
+    /// Starts the writer thread, which exits at its first error. Returns `None` if the thread cannot be spawned.
     fn start(scope: &'scope Scope<'scope, '_>, storage: &'scope Storage) -> Option<Self> {
         let (commits, waiting) = sync_channel(1);
         let write = move || {
@@ -161,7 +163,7 @@ pub struct Import<'scope, 'env> {
 }
 
 impl Import<'_, '_> {
-    /// Imports all buckets. The last rows stay in [`Self::commit`].
+    /// Imports all buckets. The last rows are not written yet, and remain in [`Self::commit`].
     ///
     /// # Errors
     /// [`ImportError`].
@@ -331,8 +333,8 @@ impl Import<'_, '_> {
     }
 }
 
-/// Returns the lower of `version` and this server's version. An unsupported version is kept, which prevents a member
-/// from starting.
+/// Returns the lower of `version` and this server's version. An unsupported version is returned unchanged, so that a
+/// member refuses to start from the result.
 fn clamp_version(version: Bytes) -> Bytes {
     let text = String::from_utf8_lossy(&version);
     let is_newer = |version: Version| version::check_compatible(version).is_err();

@@ -1,11 +1,13 @@
-//! Gives a data directory back to etcd under its own name. An init container can run this before each start of etcd.
+//! Converts an etched data directory back to etcd's format in place. An init container can run this conversion before
+//! each start of etcd.
 //!
 //! ```text
 //! member ──export──> member.restore
 //! member ──> member.leaving;  member.restore ──> member;  member.leaving ──> member.etched
 //! ```
-//! Not all file systems can exchange two directories at once. `member.leaving` appears only when the export is complete,
-//! so the next run finishes these renames. A directory with links or mount points needs an [`Exchange`] instead.
+//! Three renames are needed, because not all file systems can swap two directories atomically. `member.leaving` appears
+//! only after the export is complete, so after an interruption the next run can finish the renames. A directory that
+//! contains symlinks or mount points needs an [`Exchange`] instead.
 
 use std::path::{Path, PathBuf};
 
@@ -91,7 +93,7 @@ pub fn convert(
         for dir in [&new, data_dir] {
             RealDisk.sync_dir(dir).map_err(io_error("sync", dir))?;
         }
-        // An SMB share does not rename a directory with open files.
+        // Close the files first, because an SMB share cannot rename a directory that contains open files.
         drop(source);
         rename(&own.member, &leaving)?;
     } else if !exists(&leaving)? {

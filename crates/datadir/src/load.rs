@@ -34,7 +34,7 @@ pub struct LoadedStore {
     /// Revision of a compaction that has not finished.
     pub pending_compaction: Option<i64>,
     pub cluster: Cluster,
-    /// Version of the cluster, if it has one.
+    /// The cluster version, if it has been set.
     pub version: Option<Version>,
     pub lessor: Lessor,
     pub users: etched_auth_store::Store,
@@ -131,7 +131,7 @@ impl LoadedStore {
         let first_rows = self.users.init_revision();
         let users = Users::new(self.users);
         let state = ReplicatedState::offline(self.store.reader(), self.lessor, users, self.cluster);
-        // A limit below the original server's would drop learners.
+        // Allow any number of learners, because a limit below the original server's limit would drop learners.
         let options = applier::Options { persists_checkpoints: false, max_learners: usize::MAX };
         let unswept = self.pending_compaction;
         (Applier::new(self.store, state.clone(), options, unswept, first_rows), state)
@@ -151,7 +151,7 @@ impl LoadedStore {
     }
 }
 
-/// The state of compactions in a store.
+/// Reads the persisted compaction state from `storage`.
 ///
 /// # Errors
 /// A row cannot be read.
@@ -159,7 +159,7 @@ pub fn compact_state(storage: &Storage) -> Result<CompactState, StartError> {
     compact_rows(&storage.rows(Table::Meta)?)
 }
 
-/// The state of compactions in the rows of the table `meta`.
+/// Parses the compaction state from the rows of the `meta` table.
 ///
 /// # Errors
 /// [`StartError::BadMetaRow`].

@@ -1,7 +1,7 @@
 //! Operations on a data directory without a running server: hash and defragmentation.
 //!
-//! They read the store's file only. After a clean stop it has all data. After a kill, the changes since the last
-//! checkpoint are in the log only, and the next start adds them.
+//! These operations read only the database file. After a clean shutdown, that file contains all data. After the server
+//! was killed, the changes since the last checkpoint exist only in the WAL, until the next startup applies them.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -25,7 +25,7 @@ pub struct Offline {
     pub lock_timeout: Option<Duration>,
 }
 
-/// Time between two attempts to open a file in use.
+/// The interval between attempts to open a locked file.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Offline {
@@ -40,8 +40,8 @@ impl Offline {
         revision: i64,
         progress: &Arc<Progress>,
     ) -> Result<KvHash, StartError> {
-        // Open read-only: the file may be a copy that must not change, and a neighbouring file may look like an
-        // unfinished copy.
+        // Open the file read-only: it may be a copy that must not change, and another file in the same directory could
+        // be mistaken for an unfinished copy of it.
         let (storage, found) = self.open(file, Storage::open_read_only)?;
         progress.set(0, 2 * found.counts.records);
         let storage = Arc::new(storage);

@@ -3,13 +3,13 @@
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
-/// Name of the database file. etcd uses the same name, so an etcd started here by mistake rejects the file instead of
-/// starting empty.
+/// Name of the database file. etcd uses the same name, so if etcd is started on this directory by mistake, it rejects
+/// the file instead of starting with an empty database.
 const STORE_FILE: &str = "db";
 
 /// A marker file in `member` that records damage until it is repaired.
 pub const DAMAGE: &str = "damage";
-/// A marker file in `member` that records why the local store differs from a quorum of members.
+/// A marker file in `member` that records why the local data differs from the data of a quorum of members.
 pub const OUTVOTED: &str = "outvoted";
 /// A marker file next to the WAL that records the loss of acknowledged entries.
 pub const LOST_ENTRIES: &str = "lost-entries";
@@ -56,7 +56,7 @@ pub fn resolved(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
     let existing = absolute.ancestors().find_map(|dir| Some((dir, dir.canonicalize().ok()?)));
     let (existing, mut place) = existing.ok_or(io::ErrorKind::NotFound)?;
-    // The rest does not exist, so it contains no links.
+    // The remaining components do not exist, so none of them is a symlink.
     for component in absolute.strip_prefix(existing).into_iter().flat_map(Path::components) {
         match component {
             Component::ParentDir => drop(place.pop()),

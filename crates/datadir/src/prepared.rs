@@ -1,4 +1,4 @@
-//! Lets a start skip reading a store that the same process has just filled
+//! Lets startup skip reading a database that the same process has just imported
 //! (`docs/decisions/0047-a-new-store-is-not-read-back.md`).
 
 use std::path::Path;
@@ -19,8 +19,9 @@ pub struct PreparedIndex {
 }
 
 impl PreparedIndex {
-    /// Opens the store with the collected checksums. Returns `None` on failure, or if the store has changed, for
-    /// example through a server that was waiting for its lock. The caller must then open and load it normally.
+    /// Opens the database with the collected checksums. Returns `None` on failure, or if the database has changed since
+    /// the import, for example because another server was waiting for the file's lock. The caller must then open and
+    /// load the database normally.
     pub fn open(
         self,
         path: &Path,

@@ -1,8 +1,8 @@
 //! The etcd release that an exported database or WAL targets.
 //!
-//! All releases store keys, leases and users the same way, but each rejects a cluster version or downgrade target newer
-//! than itself. These versions are therefore lowered in both the rows and the WAL entries. The result depends only on
-//! the release, so it is the same on every member.
+//! All releases store keys, leases and users the same way, but each release rejects a cluster version or downgrade
+//! target that is newer than itself. These versions are therefore lowered in both the database rows and the WAL
+//! entries. The result depends only on the target release, so it is the same on every member.
 
 use std::fmt;
 
@@ -24,7 +24,7 @@ pub struct Release(Version);
 impl Release {
     /// The release that this server behaves like.
     pub const OWN: Self = Self(OWN);
-    /// The oldest supported release. It can start a new cluster from our data, but cannot apply our raft log.
+    /// The oldest supported release. It can start a new cluster from etched's data, but cannot apply etched's raft log.
     pub const OLDEST: Self = Self(Version::from_minor(4));
 
     /// Reads `etcd`, or a name such as `etcd-3.5`.
@@ -106,7 +106,7 @@ impl<S: Sink> Sink for VersionLoweringSink<'_, S> {
         let own = release.0.to_string();
         let is_newer = release.is_below(&String::from_utf8_lossy(value));
         match &*String::from_utf8_lossy(key) {
-            // Before 3.6 there are no downgrades, and no version of the schema.
+            // etcd before 3.6 has neither downgrades nor a storage version.
             "downgrade" | etcd::meta::STORAGE_VERSION if !has_storage_version(&own) => Ok(()),
             etcd::CLUSTER_VERSION | etcd::meta::STORAGE_VERSION if is_newer => {
                 self.sink.pair(key, own.as_bytes())

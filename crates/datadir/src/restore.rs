@@ -2,18 +2,18 @@
 //!
 //! ```text
 //! <data-dir>/member.restore/
-//!   snapshot ──> every bucket ──> store ──check hash──> read it like a start ──> new log ─┐
+//!   snapshot ──> every bucket ──> store ──check hash──> load as at startup ──> new WAL ───┐
 //! <data-dir>/member <──────────────────────── one rename, after all is synced ───────────┘
 //! ```
-//! Keys, leases, users and alarms stay; members, ids and the log are those of the new cluster.
+//! Keys, leases, users and alarms are preserved. The members, the ids and the WAL are created for the new cluster.
 //!
 //! Invariants:
-//! - `member` appears complete or not at all.
-//! - Until then `member.restore` stops any start. A restore that fails removes it; the next restore removes
-//!   leftovers.
-//! - The data directory stays locked.
+//! - The `member` directory appears atomically, and only when it is complete.
+//! - Until then, `member.restore` prevents a server from starting. A failed restore removes that directory. If a
+//!   restore is killed, the next restore removes what it left behind.
+//! - The data directory is locked throughout the restore.
 //!
-//! The memory holds one batch of records, and at the end the key index, as in a start.
+//! A restore holds one batch of records in memory. At the end it also holds the key index, as startup does.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -59,9 +59,9 @@ pub struct Restore {
     /// The WAL directory, which must not contain a WAL yet. Defaults to `<data_dir>/member/wal`, and may not be
     /// anywhere else inside `member`.
     pub wal_dir: Option<PathBuf>,
-    /// Name of the member that gets this directory; one of `members`.
+    /// The name of the member that will use this data directory. It must be a key of `members`.
     pub name: String,
-    /// Peer URLs by name, of all members.
+    /// The peer URLs of all members, keyed by member name.
     pub members: BTreeMap<String, Vec<String>>,
     /// `--initial-cluster-token`, from which the IDs are derived.
     pub token: String,
@@ -71,14 +71,15 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// The directory in the data directory where the restore works until everything is complete.
+    /// The name of the restore's working directory inside the data directory.
     pub const UNFINISHED: &str = "member.restore";
 
     fn paths(&self) -> Paths {
         Paths::below(&self.data_dir, self.wal_dir.clone())
     }
 
-    /// Checks `wal_dir`, and sets it to None if it names the default directory, by whatever path.
+    /// Validates `wal_dir`, and returns a copy of the plan in which `wal_dir` is `None` if it resolves to the default
+    /// WAL directory.
     ///
     /// # Errors
     /// `wal_dir` is in a directory that the restore creates, or contains the data directory.
@@ -127,7 +128,7 @@ pub fn restore(plan: &Restore, progress: &mut dyn FnMut(u64, u64)) -> Result<(),
     hashed::while_hashing(&file, open, |contents| restore_contents(plan, contents, progress))
 }
 
-/// Makes the data directory from these contents, and not from [`Restore::snapshot`]. `plan` comes from
+/// Creates the data directory from `contents` instead of from [`Restore::snapshot`]. `plan` must come from
 /// [`Restore::with_checked_wal_dir`].
 ///
 /// # Errors
@@ -176,7 +177,7 @@ pub fn check_no_unfinished<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), Sta
     // Checked first, so that the error names the data directory if that is not readable.
     is_there(data_dir)?;
     let dir = data_dir.join(Restore::UNFINISHED);
-    // If there is a complete member too, the unfinished directory is only a leftover.
+    // If a complete `member` directory also exists, the unfinished directory is only a leftover.
     if is_there(&dir)? && !is_there(&Paths::below(data_dir, None).member)? {
         return Err(StartError::RestoreUnfinished { dir });
     }
@@ -219,8 +220,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let was_unfinished = dir_exists(&self.disk, &unfinished.member).unwrap_or_default();
         self.begin(plan, &unfinished)?;
         let made = self.fill(plan, contents, progress, &unfinished).and_then(|(store, term)| {
-            // Keep the store open until the rename. Without directory locks, this is how a concurrent restore detects
-            // this one.
+            // Keep the database open until the rename. On file systems without directory locks, a concurrent restore
+            // detects the running restore through the database file's lock.
             let close_store = || {
                 drop(store);
                 Ok(())
@@ -281,7 +282,8 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let mut indexing = Some(IndexLoader::default());
         let mut term = 0;
         import::fill(Some(&storage), Members::Replaced, &mut indexing, &mut read, |importer| {
-            // Do not limit the index: the final validation needs all of it in memory anyway.
+            // Do not limit the size of the key index, because the final validation needs the whole index in memory
+            // anyway.
             importer.limits.index_bytes = usize::MAX;
             contents.import_into(importer)?;
             term = importer.source_applied.term;
@@ -382,8 +384,8 @@ fn write_log<D: Disk>(
     });
     let (Applied { index, term }, conf_state) = initial_raft_state(members);
     let vote = members.keys().next().copied().unwrap_or_default();
-    // The entries keep the term that etcdutl gives them. To members restored by etcdutl, this one appears to have lost
-    // some elections.
+    // The entries use the same term as in a restore by etcdutl, and only the hard state has a higher term. To members
+    // restored by etcdutl, the local member appears to have lost some elections.
     let hard_state =
         HardState { term: old_term.min(OLD_TERM_MAX) + TERM_BUMP, vote, commit: index };
     wal.save(Some(&hard_state), &entries.collect::<Vec<_>>(), true)?;

@@ -1,13 +1,13 @@
 //! The snapshot format used between etched members: the rows of etcd's database, without the page structure.
 //!
 //! ```text
-//! length of the key, u32 LE | length of the value, u32 LE | key | value      a pair
-//! 0                         | length of the name           | name            the next bucket begins
-//! 0                         | 0                            | CRC-32C, u32 LE of all bytes before; nothing comes after it
+//! key length, u32 LE | value length, u32 LE | key | value                              a key-value pair
+//! 0                  | name length          | name                                     start of the next bucket
+//! 0                  | 0                    | CRC-32C of all earlier bytes, u32 LE     end of the stream
 //! ```
-//! A bbolt file starts with the number of its last page, so the sender must measure it first, and the receiver cannot
-//! read it until it is complete. The row format carries the same data, but the sender reads it only once, and the
-//! receiver stores rows as they arrive.
+//! A bbolt file starts with the number of its last page, so the sender must compute the file's size first, and the
+//! receiver cannot read the file until it is complete. The row format carries the same data, but the sender reads the
+//! data only once, and the receiver stores rows as they arrive.
 
 use std::io;
 
@@ -131,7 +131,7 @@ fn invalid_data(what: &'static str) -> ImportError {
 
 struct Reader<'r> {
     next: &'r mut dyn FnMut() -> io::Result<Option<Bytes>>,
-    /// The unread part of the last piece.
+    /// The unread part of the most recently received chunk.
     piece: Bytes,
     crc: u32,
 }
@@ -146,7 +146,7 @@ impl Reader<'_> {
         Ok(taken)
     }
 
-    /// Reads from several pieces. Allocates memory only for bytes that have arrived.
+    /// Reads `length` bytes that span several chunks. Allocates memory only for bytes that have arrived.
     fn gather(&mut self, length: usize) -> Result<Bytes, ImportError> {
         let mut gathered = Vec::from(std::mem::take(&mut self.piece));
         while gathered.len() < length {
@@ -158,7 +158,7 @@ impl Reader<'_> {
         Ok(gathered.into())
     }
 
-    /// Checks the checksum, and that nothing follows it.
+    /// Verifies the checksum at the end of the stream, and that no bytes follow it.
     fn end(&mut self) -> Result<(), ImportError> {
         let crc = self.crc.to_le_bytes();
         if *self.take(CRC_BYTES)? != crc {

@@ -52,7 +52,8 @@ pub(crate) fn decode(file: Bytes) -> Option<raftpb::Snapshot> {
     raftpb::Snapshot::decode(data).ok()
 }
 
-/// Writes the file for the index of `view`, and syncs it, but not its directory. A log from index 0 needs none.
+/// Writes and fsyncs the `.snap` file for the applied index of `view`, but does not fsync the directory. Does nothing
+/// at index 0, because a WAL that starts there needs no `.snap` file.
 ///
 /// # Errors
 /// The store cannot be read, or the file cannot be written.
@@ -63,7 +64,8 @@ pub fn write(disk: &impl Disk, paths: &Paths, view: &View, release: Release) -> 
     }
     let cluster = Cluster::restore(|table| Ok::<_, snapshot::Error>(view.rows(table)?));
     let cluster = &mut release.lower_cluster(cluster.map_err(io::Error::other)?);
-    // etched 0.1.1 stored the stale rows of a snapshot of etcd 3.5.
+    // Take the voter and learner roles from raft, because etched 0.1.1 stored the stale member rows of etcd 3.5
+    // snapshots.
     if let Some(roles) = view.conf_state() {
         cluster.set_roles(roles);
     }

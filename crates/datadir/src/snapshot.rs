@@ -1,11 +1,11 @@
 //! Streams the store in the format of an etcd snapshot file.
 //!
 //! ```text
-//! View (one index, fixed) ──measure──> size ──write──> parts of 32 KiB ──> receiver
+//! View (fixed at one index) ──compute size──> size ──write──> parts of 32 KiB ──> receiver
 //! ```
 //! The file's size is computed in advance, from the key index if possible and otherwise by an extra pass over the view,
-//! so no temporary file is needed. Writes continue meanwhile, because the view's pages are not reused until it is
-//! dropped.
+//! so no temporary file is needed. Writes to the database continue meanwhile, because the view's pages are not reused
+//! until the view is dropped.
 
 use std::io;
 
@@ -18,7 +18,8 @@ use etched_storage::View;
 use crate::buckets::{self, Sink};
 use crate::release::{Release, VersionLoweringSink};
 
-/// Bytes of a part, as in etcd. A client writes each part to its file, and Linux syncs aligned writes a third faster.
+/// The size of each streamed part, as in etcd. A client writes each part to its file, and Linux syncs aligned writes a
+/// third faster.
 const PART_BYTES: usize = 32 << 10;
 
 /// Number of key-value pairs between cancellation checks.
@@ -58,8 +59,9 @@ pub fn write(view: &View, send: impl FnMut(Part) -> io::Result<()>) -> Result<u6
     write_measured(view, layout, send)
 }
 
-/// As [`write()`], for a view of the store of `reader`. It is measured with the key index, unless that would need more than
-/// `memory_max` bytes, or a compaction is under way.
+/// Like [`write()`], but computes the file's size from the key index of `reader`, which must belong to the same
+/// database as `view`. Falls back to an extra pass over the view if using the index would need more than `memory_max`
+/// bytes, or if a compaction is in progress.
 ///
 /// # Errors
 /// As [`write()`].
@@ -113,7 +115,7 @@ pub fn database<F: FnMut(Vec<u8>) -> io::Result<()>>(
     database_for(Release::OWN, view, should_continue, begin)
 }
 
-/// As [`database`], for this release of etcd.
+/// Like [`database`], but writes the database for the given etcd release.
 ///
 /// # Errors
 /// As [`write()`].

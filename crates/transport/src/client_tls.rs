@@ -13,7 +13,7 @@ use tokio_rustls::client::TlsStream;
 /// TLS settings for outgoing connections to peers.
 #[derive(Clone)]
 pub struct ClientTls {
-    /// Returns the settings for the next connection. It is called for each one, because certificate files may change.
+    /// Returns the TLS configuration. It is called for every new connection, because certificate files may change.
     pub config: Arc<dyn Fn() -> io::Result<Arc<rustls::ClientConfig>> + Send + Sync>,
     /// Describes why a handshake failed.
     pub reason: fn(&rustls::Error) -> String,

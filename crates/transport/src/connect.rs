@@ -1,7 +1,7 @@
 //! HTTP/1.1 connections to peers, over TCP or a Unix socket, with optional TLS.
 //!
 //! Each stream and each snapshot uses a dedicated connection, like etcd's streams. Idempotent requests, such as lease
-//! renewals, reuse connections. So do raft messages sent by POST, because raft tolerates message loss.
+//! renewals, reuse connections. Raft messages sent by POST also reuse connections, because raft tolerates message loss.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -55,8 +55,8 @@ pub struct Dialer {
     pub(crate) routes: Arc<Routes>,
 }
 
-/// The pool of idle connections, keyed by URL or by member. Each connection is driven by a task that closes it after an
-/// idle timeout.
+/// The pool of idle connections, keyed by URL or by member. Each connection is driven by a task that closes the
+/// connection after an idle timeout.
 #[derive(Default)]
 pub(crate) struct IdleConnections(Mutex<HashMap<String, Vec<IdleConnection>>>);
 

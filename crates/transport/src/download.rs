@@ -1,4 +1,4 @@
-//! Streams a response from a peer in chunks, because it may be as large as the store.
+//! Streams a response from a peer in chunks, because the response may be as large as the database.
 
 use std::time::Duration;
 

@@ -30,7 +30,8 @@ pub enum Error {
     /// The peer belongs to another cluster.
     #[error("cluster ID mismatch")]
     ClusterIdMismatch,
-    /// A request for the member with this id reached a different member, or a copy of it with a different history.
+    /// A request for the member with this id reached a different member, or a copy of that member with a different raft
+    /// history.
     #[error("another server than the member {0:x} has its address")]
     OtherMember(u64),
     /// The responder could not be verified as the member with this id. The response carries no member id, and that
@@ -40,7 +41,8 @@ pub enum Error {
     /// The peer reports that the local member was removed.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
-    /// The peer does not know the local member, possibly because it has not yet applied its addition.
+    /// The peer does not know the local member, possibly because the peer has not yet applied the entry that adds the
+    /// local member.
     #[error("peer {peer:x} failed to find local node {local:x}")]
     Unknown {
         /// The id of the peer.
@@ -55,7 +57,7 @@ pub enum Error {
     #[error("unexpected http status {0}")]
     Status(StatusCode),
     /// The snapshot is shorter or longer than its announced size.
-    #[error("the snapshot has not the size that it should have")]
+    #[error("the snapshot does not have the announced size")]
     Size,
     /// The response to a probe is malformed.
     #[error("the answer to a probe cannot be read")]

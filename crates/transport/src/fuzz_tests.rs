@@ -9,8 +9,8 @@ use prost::Message as _;
 
 use crate::codec::{Decoder, Encoder, StreamType, link_heartbeat};
 
-/// The memory limit allows for each entry's overhead, plus half as much for vector growth. Two bytes of input can
-/// produce an entry.
+/// The memory limit. Two bytes of input can produce an entry, so the limit allows for each entry's overhead, plus half
+/// as much again for vector growth.
 const MEMORY: (u64, u64) = (64 << 10, 256);
 
 fn messages() -> Vec<Message> {
@@ -49,7 +49,7 @@ struct Decoded {
     error: String,
 }
 
-/// Decodes a stream that comes in pieces of `piece` bytes. No message is kept.
+/// Decodes a stream that arrives in chunks of `piece` bytes, and returns a summary instead of the decoded messages.
 fn decode(kind: StreamType, input: &[u8], piece: usize) -> Decoded {
     let mut decoder = Decoder::new(kind, 2, 1);
     let mut encoder = Encoder::new(kind);
@@ -77,7 +77,7 @@ fn decode(kind: StreamType, input: &[u8], piece: usize) -> Decoded {
     decoded
 }
 
-/// Whether the append encoder preserves every field of `message`. It is designed for appends only.
+/// Whether the append encoder preserves every field of `message`. That encoder is designed for appends only.
 fn is_plain(message: &Message) -> bool {
     let fields = (message.term, message.log_term, message.index, message.commit);
     let plain = Message {

@@ -26,8 +26,8 @@ use crate::peer::Peer;
 use crate::stream_writer::Stream;
 use crate::{MessageRefused, SnapshotRefused, Transport, identity, probe, snapshot, wire};
 
-/// Byte budget for all messages being received by POST at the same time. A message that would exceed it is rejected as
-/// unreadable. Small messages are exempt, so that votes always get through.
+/// Byte budget for all messages that are being received by POST at the same time. A message that would exceed the
+/// budget is rejected as unreadable. Small messages are exempt, so that votes always get through.
 pub const POSTED_BYTES_MAX: u64 = 1 << 30;
 const SMALL_BYTES: u64 = 64 << 10;
 
@@ -99,7 +99,7 @@ impl Drop for BodyPermit<'_> {
     }
 }
 
-/// The response to a request; an error ends the request early.
+/// The response to a request. `Err` holds a response that ends the request handling early.
 type HandlerResult = Result<Response<Body>, Response<Body>>;
 
 impl Transport {
@@ -111,7 +111,8 @@ impl Transport {
     /// Attaches `socket` to a request that opens a raft stream, so that its TCP segments are counted in the metrics.
     /// Other requests are left unchanged.
     pub fn attach_socket<B>(request: &mut Request<B>, socket: BorrowedFd<'_>) {
-        // HTTP/1.1 only: with HTTP/2, one connection could use up any number of file descriptors.
+        // Do this only for HTTP/1.1. Each counter duplicates the socket's descriptor, so a single HTTP/2 connection
+        // could use up any number of file descriptors.
         if request.version() == Version::HTTP_11
             && request.uri().path().starts_with(STREAMS)
             && let Some(segments) = SegmentCounter::new(socket)
@@ -120,8 +121,8 @@ impl Transport {
         }
     }
 
-    /// Checks the [`Recipient`](crate::Recipient) of any request on the peer port. If the request names one, returns
-    /// the [`RESPONDER`](crate::RESPONDER) value for the response.
+    /// Checks the [`Recipient`](crate::Recipient) of any request on the peer port. If the request specifies a
+    /// recipient, returns the [`RESPONDER`](crate::RESPONDER) header value for the response.
     ///
     /// # Errors
     /// Returns the response to send if the request is meant for another member.
@@ -160,7 +161,8 @@ impl Transport {
     async fn receive_message(&self, remote: &str, request: Request<Incoming>) -> HandlerResult {
         self.check(&request, Method::POST)?;
         self.add_sender_as_remote(request.headers());
-        // A new member does not open a stream until it has received its snapshot.
+        // Read the supported snapshot format from POST requests too, because a new member does not open a stream until
+        // it has received its snapshot.
         let sender = wire::parse_id(wire::header_str(request.headers(), &wire::SERVER_FROM));
         if let Some(peer) = sender.and_then(|id| self.peer(id)) {
             record_snapshot_format(&peer, request.headers());
@@ -336,7 +338,8 @@ impl Transport {
             .map_err(|reason| self.with_cluster_id(text(StatusCode::PRECONDITION_FAILED, reason)))
     }
 
-    /// Records the sender's URLs, so that the local member can reply before it learns that the sender has joined.
+    /// Records the sender's URLs, so that the local member can reply even before it learns that the sender has joined
+    /// the cluster.
     fn add_sender_as_remote(&self, headers: &HeaderMap) {
         if let Some(from) = wire::parse_id(wire::header_str(headers, &wire::SERVER_FROM)) {
             self.add_remote_from_headers(from, headers);
@@ -345,7 +348,7 @@ impl Transport {
 
     fn add_remote_from_headers(&self, from: u64, headers: &HeaderMap) {
         let urls = wire::header_str(headers, &wire::PEER_URLS);
-        // A removed member must not evict one that is joining.
+        // Ignore removed members, so that they cannot evict a joining member from the bounded list of remotes.
         if urls.is_empty() || self.local.raft.is_id_removed(from) {
             return;
         }
@@ -374,8 +377,9 @@ fn no_content() -> Response<Body> {
     response
 }
 
-/// The response to a message that raft rejects. It closes the connection, as etcd does. A removed member gets it too:
-/// etcd 3.7.1 never sends its 403 for that case, because it tests for an interface that its error does not implement.
+/// Builds the response to a message that raft rejects. The response closes the connection, as in etcd. A removed member
+/// receives the same response: etcd 3.7.1 never sends the 403 that it defines for that case, because it checks for an
+/// interface that its error type does not implement.
 fn not_processed() -> Response<Body> {
     let mut response = text(StatusCode::INTERNAL_SERVER_ERROR, "error processing raft message");
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));

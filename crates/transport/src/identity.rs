@@ -1,12 +1,12 @@
 //! Verifies that a response comes from the intended member. An address can be reassigned to another member or cluster.
 //!
 //! ```text
-//! request: x-etched-to, plus the history on a new connection ──> any other member rejects it without acting on it
-//! response ─┬─ has x-etched-member ──> trusted if it names the recipient
-//!           └─ names no member ──────> trusted if the recipient's raft stream is open at the same address
+//! request: x-etched-to, plus the history on a new connection ──> rejected, without effect, by any other member
+//! response ─┬─ with x-etched-member ─────> trusted if the header identifies the recipient
+//!           └─ without x-etched-member ──> trusted if the recipient's raft stream is open at the same address
 //! ```
 //! etcd and etched 0.1 do not identify themselves in responses. An open raft stream identifies them instead, because
-//! they accept a stream request only if it names their cluster id and member id.
+//! they accept a stream request only if the request contains their cluster id and member id.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
@@ -25,19 +25,19 @@ pub struct Recipient {
     pub cluster_id: u64,
     /// The recipient's member id.
     pub member_id: u64,
-    /// The sender's [history](crate::Raft::history), which distinguishes the member from a restored copy with the same
-    /// ids.
+    /// The sender's [history](crate::Raft::history), which distinguishes the intended recipient from a restored copy
+    /// that has the same ids.
     pub history: Option<String>,
     /// Whether the responder's identity must be proven. This is false while the sender is joining, starting or being
-    /// repaired, because it has no raft streams then. A response without a member id is then trusted, unless it names
-    /// another cluster.
+    /// repaired, because the sender has no raft streams at those times. A response without a member id is then trusted,
+    /// unless it carries a different cluster id.
     pub needs_proof: bool,
 }
 
 /// The evidence that a response comes from the intended member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Proof {
-    /// The response names the member.
+    /// The response carries the member's id in a header.
     Named,
     /// The stream with this [number](crate::routes::Route::number) was open at the same address.
     Stream(u64),
@@ -53,8 +53,9 @@ impl Recipient {
         }
     }
 
-    /// Checks the sender of a response. `known` is the previous proof of the connection. Behind a proxy, each response
-    /// can come from another process, so [`Proof::Named`] is valid for one response only.
+    /// Verifies that a response comes from this recipient. `known` is the proof established earlier for the same
+    /// connection. Behind a proxy, each response can come from a different process, so [`Proof::Named`] is valid for
+    /// one response only.
     pub(crate) fn verify<B>(
         &self,
         response: &Response<B>,

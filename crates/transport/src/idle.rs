@@ -14,7 +14,8 @@ pub const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that fails with [`io::ErrorKind::TimedOut`] when a read or a write has waited for `timeout` and no
 /// byte moved in either direction in that time.
 ///
-/// If a peer disappears without closing its connection, the kernel keeps the connection for a quarter of an hour.
+/// Without this timeout, the kernel would keep a connection open for 15 minutes after its peer disappears without
+/// closing it.
 #[derive(Debug)]
 pub struct IdleTimeout<S> {
     io: S,
@@ -30,8 +31,8 @@ impl<S> IdleTimeout<S> {
         Self { io, timeout: limit, limits_reads: true, last_activity: Instant::now(), timer: None }
     }
 
-    /// Applies the timeout to writes only. Use this for accepted connections, because a stream's reader sends nothing
-    /// and a request may take a long time.
+    /// Applies the timeout to writes only. Use this for accepted connections, where reads may legitimately be idle: a
+    /// peer that reads a stream sends nothing, and a request may take a long time to process.
     pub fn for_writes(io: S, limit: Duration) -> Self {
         Self { limits_reads: false, ..Self::new(io, limit) }
     }

@@ -15,8 +15,8 @@
 //! another. No message is sent twice, even after a failed connection or POST. Every queue and every received message is
 //! bounded. Memory is allocated for bytes that have arrived, never for a length that a peer announces.
 //!
-//! This crate knows nothing about consensus: it reads only the sender, receiver and type of a message. The server owns
-//! the peer port's listener, its certificates, and its other paths.
+//! This crate contains no consensus logic: it reads only the sender, receiver and type of a message. The server is
+//! responsible for the peer port's listener and certificates, and for the port's other HTTP paths.
 
 mod client_tls;
 mod codec;

@@ -72,8 +72,8 @@ impl Link {
     /// Reports that a connection to `url` failed.
     pub(crate) fn report_failure(&self, url: &PeerUrl, source: &str, action: &str, error: &Error) {
         self.picker.unreachable(url);
-        // A request can fail long after it started. If all streams have opened since then, no later event would mark
-        // the peer active again.
+        // A request can fail long after it started. If all streams have opened in the meantime, leave the peer active,
+        // because no later event would mark it active again.
         if self.streams.load(Ordering::Relaxed) < STREAMS {
             self.status.deactivate(source, action, error);
         }

@@ -21,7 +21,7 @@ pub struct Config {
     pub id: u64,
     /// The id of the local member's cluster.
     pub cluster_id: u64,
-    /// The local member's peer URLs. Members that do not know it yet send their replies there.
+    /// The local member's peer URLs. Members that do not know the local member yet send their replies to these URLs.
     pub urls: Vec<String>,
     /// The local member's version, as `major.minor.patch`.
     pub version: &'static str,

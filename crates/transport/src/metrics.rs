@@ -42,7 +42,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// The metrics of one peer. Link heartbeats count as received from id 0.
+    /// Returns the metrics of peer `id`. Link heartbeats are counted as received from id 0.
     pub fn peer(&self, id: u64) -> Arc<PeerMetrics> {
         let mut peers = self.peers.lock();
         if peers.len() >= IDS_MAX && !peers.contains_key(&id) {
@@ -81,7 +81,7 @@ pub struct PeerMetrics {
     pub sent_failures: Counter,
     /// Number of TCP data segments sent on the streams to this peer.
     pub sent_segments: Counter,
-    /// The number of those segments that were lost.
+    /// The number of segments counted in `sent_segments` that were lost.
     pub lost_segments: Counter,
     /// `peer_received_bytes_total`.
     pub received_bytes: Counter,

@@ -67,8 +67,8 @@ impl Peer {
         }
     }
 
-    /// Sends a snapshot, unless one is in flight. If a newer snapshot overtook an older one, the older one would roll
-    /// the peer back.
+    /// Sends a snapshot, unless another snapshot is already in flight to this peer. If a newer snapshot overtook an
+    /// older one, the older snapshot would roll the peer back.
     pub(crate) fn send_snapshot(&self, message: Message, source: SnapshotSource) {
         if self.link.snapshot_in_flight.swap(true, Ordering::Relaxed) {
             self.link.local.raft.report_snapshot(self.link.id, false);
@@ -101,8 +101,8 @@ impl Peer {
     }
 }
 
-/// A member that is not yet known as a peer. It has no streams, but is sent responses, which it may need in order to
-/// join.
+/// A member that is not yet known as a peer. No streams are opened to it, but responses are sent to it by POST, because
+/// it may need them to join the cluster.
 pub(crate) struct Remote {
     link: Arc<Link>,
     pipeline: mpsc::Sender<Message>,

@@ -26,8 +26,8 @@ const WORKERS: usize = 4;
 /// Maximum number of queued messages, as in etcd. Further messages are dropped and reported to raft.
 pub const PIPELINE_QUEUE_MAX: usize = 64;
 
-/// The idle timeout of a pooled connection. etcd's peer port closes it after five seconds, and one round trip counts
-/// towards that time.
+/// The idle timeout of a pooled connection. etcd's peer port closes an idle connection after five seconds, and one
+/// round trip counts towards that time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The name that etcd's log messages use for this kind of connection.
@@ -57,7 +57,8 @@ async fn send_one(link: Arc<Link>, idle: Arc<IdleConnections>, message: Message)
             link.metrics.sent_bytes.add(size);
         }
         Err(error) => {
-            // If the URL has a host name, only the stream reader can confirm which member has reported the removal.
+            // Trust a removal notice only if the URL has an IP address. For a host name, only the stream reader can
+            // confirm which member sent the notice.
             if matches!(error, Error::Removed) && url.host().parse::<std::net::IpAddr>().is_ok() {
                 link.local.raft.report_removed(link.id);
             }

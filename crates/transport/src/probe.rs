@@ -1,6 +1,7 @@
 //! Requests each peer's time every few seconds, to measure round-trip time and clock drift.
 //!
-//! etcd runs two such probes, one for each of its two kinds of connection. etched has only one kind.
+//! etcd runs two such probes, one for each of its two kinds of connection. etched has only one kind of connection, and
+//! runs one probe.
 //!
 //! Raft can also request a large probe, which shows whether a link carries full-size packets.
 
@@ -102,8 +103,8 @@ async fn probe_once(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Re
 pub(crate) async fn probe_large(link: Arc<Link>, report: impl FnOnce(Option<Duration>)) {
     let dialer = &link.local.config.dialer;
     let began = Instant::now();
-    // Uses its own pool, because a dropped large packet blocks its connection forever. Such loss also breaks the
-    // streams, so no proof of identity is required.
+    // Large probes use a separate connection pool, because a dropped large packet blocks its connection forever. Such
+    // packet loss also breaks the streams that would prove the peer's identity, so no proof is required.
     let target = target(&link, "large", false);
     let timeout = 2 * dialer.timeout;
     let probing = async {

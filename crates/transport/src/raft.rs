@@ -10,8 +10,8 @@ use crate::SnapshotBody;
 /// Receives messages from peers, and delivery reports for sent messages.
 ///
 /// Every method except [`Raft::receive_snapshot`] is called on network threads. [`Raft::report_unreachable`] and
-/// [`Raft::report_snapshot`] are also called from inside [`send`](crate::Transport::send). None of them may block or
-/// call back into the transport.
+/// [`Raft::report_snapshot`] are also called from inside [`send`](crate::Transport::send). These methods must not block
+/// or call back into the transport.
 pub trait Raft: Send + Sync + 'static {
     /// Queues a message for raft. The message is addressed to the local member and its sender has not been removed;
     /// nothing else has been checked.

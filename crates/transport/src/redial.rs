@@ -1,7 +1,8 @@
 //! The backoff schedule for reconnecting a raft stream.
 //!
-//! The first attempts after a stream ends are quick, so that a dead leader is detected within milliseconds. They are
-//! limited in number, because a proxy in front of the dead peer has to handle each one.
+//! The first attempts after a stream ends follow each other quickly, so that a dead leader is detected within
+//! milliseconds. The number of quick attempts is limited, because a proxy in front of the dead peer has to handle each
+//! attempt.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ pub(crate) const DOWN_AFTER: Duration = Duration::from_millis(10);
 /// [`RETRY_INTERVAL`].
 const FIRST_BACKOFF: Duration = Duration::from_millis(4);
 const BACKOFF_FACTOR: u32 = 3;
-/// The interval between attempts while confirming that a peer that refuses connections is down. After
+/// The interval between attempts after a peer has refused a connection, until the peer is confirmed to be down. After
 /// `CONFIRMATIONS_MAX` such attempts, the normal backoff applies.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(5);
 const CONFIRMATIONS_MAX: u32 = 10;

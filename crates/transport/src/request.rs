@@ -1,10 +1,10 @@
 //! Sends non-raft requests to a member's peer port: `/members`, `/version`, `/leases` and others.
 //!
-//! All of them go through [`Channel::send`], which [verifies the responder](crate::identity). A connection is pooled
-//! for a member only once it is proven to lead to that member.
+//! All such requests go through [`Channel::send`], which [verifies the responder](crate::identity). A connection is
+//! added to a member's pool only after it has been proven to lead to that member.
 //!
-//! Probes share the pool of idempotent requests, and so keep one connection open. Like the raft streams, that
-//! connection keeps working when no new one can be opened, for example after a certificate expires.
+//! Probes use the same pool as idempotent requests, and thereby keep one pooled connection open. Like the raft streams,
+//! that connection keeps working when no new connection can be opened, for example after a certificate expires.
 
 use std::io;
 use std::time::Duration;
@@ -23,8 +23,8 @@ use crate::request_body::RequestBody;
 use crate::url::PeerUrl;
 use crate::{Error, IO_TIMEOUT};
 
-/// Maximum size of a response to [`Dialer::request`]. It equals the limit for client responses, because a follower
-/// relays the keys of a lease. A larger response is an error.
+/// Maximum size of a response to [`Dialer::request`]. A larger response is an error. The limit equals the limit for
+/// client responses, because a follower fetches the keys of a lease from the leader on behalf of a client.
 pub const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 /// Receiving this many bytes of a response extends the deadline by one second. A large response can then arrive over a
 /// link of one megabit per second.
@@ -105,8 +105,8 @@ impl Dialer {
         collect_body(with_deadline(deadline, channel.send(request)).await?, deadline).await
     }
 
-    /// As [`Self::request`], but reuses a connection and keeps it for the next request. If the connection turns out to be
-    /// closed, the request is sent a second time, so it may arrive twice.
+    /// Like [`Self::request`], but uses a pooled connection and returns it to the pool afterwards. If the pooled
+    /// connection turns out to be closed, the request is sent a second time, so it may arrive twice.
     ///
     /// # Errors
     /// As [`Self::request`].
@@ -125,7 +125,8 @@ impl Dialer {
                     Ok(Ok(begun)) => return Ok((begun, channel)),
                     Ok(Err(_)) => {}
                     Err(_) => {
-                        // If the member is merely slow, the next request gets a new connection and its full timeout.
+                        // Close the pooled connections, so that if the member is merely slow, the next request opens a
+                        // new connection and can use its full timeout.
                         self.pool.close(&target.key(channel.proof));
                         return Err(Error::Timeout("request"));
                     }
@@ -165,7 +166,8 @@ impl Dialer {
         })
     }
 
-    /// Takes a connection from the pool, however long it has been idle, because opening a new one may be impossible.
+    /// Takes a connection from the pool, regardless of how long it has been idle, because opening a new connection may
+    /// be impossible.
     pub(crate) fn reuse<'t>(&self, target: &'t Target) -> Option<Channel<'t>> {
         let take = |proof| {
             let sender = self.pool.take(&target.key(proof), Duration::MAX)?;
@@ -178,7 +180,8 @@ impl Dialer {
             })
         };
         let Some(recipient) = &target.recipient else { return take(None) };
-        // An older connection may lead to a copy of the member whose history had not diverged yet.
+        // If a raft stream is open, use only connections that were verified through that stream. An older connection
+        // may lead to a copy of the member whose history had not yet diverged when the connection was verified.
         let route = self.routes.get(recipient.member_id);
         take(Some(route.map_or(Proof::Named, |route| Proof::Stream(route.number))))
     }
@@ -211,7 +214,7 @@ async fn collect_body(
     {
         let Ok(bytes) = frame.into_data() else { continue };
         if all.len() + bytes.len() > RESPONSE_BYTES_MAX {
-            return Err(io::Error::other("the answer is too large").into());
+            return Err(io::Error::other("the response is too large").into());
         }
         all.extend_from_slice(&bytes);
         deadline += Duration::from_secs(bytes.len() as u64) / RESPONSE_BYTES_PER_SECOND;

@@ -5,7 +5,8 @@
 //!            └──> its result, or after FALLBACK_TIMEOUT the last known addresses
 //! ```
 //! A lookup can take arbitrarily long, and can outlive the connection attempt. The runtime has few blocking threads,
-//! and they also serve large reads. Each lookup therefore runs on a dedicated thread, with at most one per name.
+//! and those threads also serve large reads. Each lookup therefore runs on a dedicated thread, with at most one lookup
+//! in flight per name.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,8 +21,8 @@ use tokio::time::{Instant, timeout_at};
 /// If a lookup takes longer than this, a dial falls back to the cached addresses. The time counts from the start of the
 /// lookup, so later dials do not wait for it again.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of cached names. When the cache is full, a new name evicts all names without a lookup in flight. If
-/// there are none, it is rejected.
+/// Maximum number of cached names. When the cache is full, a new name evicts all names that have no lookup in flight.
+/// If every name has a lookup in flight, the new name is rejected.
 const NAMES_MAX: usize = 256;
 
 /// The addresses of a name, or the reason why it has none.
@@ -88,7 +89,7 @@ impl Resolver {
             Some(Ok(found)) => found,
             _ if !known.is_empty() => known,
             Some(Err(error)) => return Err(io::Error::other(error)),
-            None => return Err(io::Error::other("the look-up of a name failed")),
+            None => return Err(io::Error::other("the host name lookup failed")),
         };
         found.iter_mut().for_each(|address| address.set_port(port));
         Ok(found)

@@ -27,7 +27,8 @@ use crate::{DecodeError, Error, wire};
 pub const SNAPSHOT_MESSAGE_BYTES_MAX: u64 = 64 << 20;
 /// How long the connection may be idle. The receiver fsyncs the database before it responds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// The read rate assumed for a slow disk. The receiver also converts the database to a store before it responds.
+/// The read rate assumed for a receiver with a slow disk. It is used to extend the idle timeout, because the receiver
+/// converts the database to its own format before it responds.
 const READ_BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// The name that etcd's log messages use for snapshot transfers.
@@ -74,7 +75,7 @@ impl Drop for ReportGuard {
             metrics.snapshot_send.failures.add(1);
             local.raft.report_unreachable(*id);
         }
-        // Must be cleared first: raft may send another snapshot as soon as it has the report.
+        // Clear this flag before reporting, because raft may send another snapshot as soon as it receives the report.
         self.link.snapshot_in_flight.store(false, Ordering::Relaxed);
         local.raft.report_snapshot(*id, self.sent);
     }
@@ -128,7 +129,7 @@ async fn post(
     sent: &Arc<AtomicU64>,
 ) -> Result<(), Error> {
     let local = &link.local;
-    // The receiver stores rows as they arrive, so they need no further time at the end.
+    // A row-format snapshot has no size and needs no extra time, because the receiver stores rows as they arrive.
     let idle = IDLE_TIMEOUT + Duration::from_secs(source.size.unwrap_or(0) / READ_BYTES_PER_SECOND);
     let (mut sender, connection) = local.config.dialer.dial(url, idle).await?;
     let mut head = BytesMut::new();

@@ -1,7 +1,8 @@
 //! The receiving side of a stream: connects to the peer, reads messages, and reconnects when the stream ends.
 //!
-//! It also detects that the peer's process has exited: no stream is open in either direction, and every URL refuses
-//! connections. A live peer behind a restarting proxy keeps the streams that it opened itself.
+//! This module also detects that the peer's process has exited: no stream is open in either direction, and every URL
+//! refuses connections. A live peer behind a restarting proxy is not reported, because the streams that the peer opened
+//! itself stay open.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -51,14 +52,14 @@ async fn read_messages(link: &Arc<Link>) {
     }
 }
 
-/// Reads the `MsgApp` stream. It reconnects only while another open stream shows that the peer is alive. Until then,
-/// the peer can send appends on the general stream.
+/// Reads the `MsgApp` stream. This stream reconnects only while another open stream shows that the peer is alive. Until
+/// it has reconnected, the peer can send appends on the general stream.
 async fn read_appends(link: &Arc<Link>) {
     loop {
         let began = Instant::now();
         // The failure has already been reported, and needs no handling here.
         let _ = attempt(link, StreamType::MsgApp, &link.picker.pick()).await;
-        // The other streams of a dead peer end within `DOWN_AFTER`.
+        // Wait at least `DOWN_AFTER`, because the other streams of a dead peer end within that time.
         tokio::time::sleep_until((began + RETRY_INTERVAL).max(Instant::now() + DOWN_AFTER)).await;
         while !link.has_streams() {
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -79,7 +80,8 @@ fn cause(error: &Error) -> &'static str {
         Error::ClusterIdMismatch => return "other_cluster",
         Error::IncompatibleVersion => return "version",
         Error::Io(source) => Some(source),
-        // TLS 1.3 refuses a client's certificate after the handshake.
+        // With TLS 1.3, a client certificate is rejected only after the handshake, so the rejection surfaces as an HTTP
+        // error.
         Error::Http(error) => std::error::Error::source(error).and_then(|it| it.downcast_ref()),
         _ => None,
     };

@@ -32,8 +32,8 @@ pub const STREAM_QUEUE_MAX: usize = 4096;
 /// Raft sends at most 64 one-megabyte appends to a follower before it waits for responses, and a few more for a larger
 /// entry. The budget is 50% higher than that, to allow for message overhead.
 pub const APPENDS_BYTES_MAX: usize = 96 << 20;
-/// Byte budget of the general stream's queue, which carries the writes that a follower forwards. Such a message is not
-/// resent if it is lost, and the client waits until its request times out.
+/// Byte budget of the general stream's queue, which carries the writes that a follower forwards to the leader. A lost
+/// forwarded write is not resent, and its client waits until the request times out.
 pub const MESSAGES_BYTES_MAX: usize = 512 << 20;
 /// Queued messages are batched into one HTTP chunk until it reaches this size.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -79,7 +79,7 @@ impl StreamWriter {
 
     /// Moves the message from `slot` to the queue, if a stream is open. Never blocks.
     pub(crate) fn try_enqueue(&self, slot: &mut Option<Message>) -> QueueResult {
-        // Compute the size before taking the lock, because the stream's connection contends for it too.
+        // Compute the size before taking the lock, because the stream's connection also contends for the lock.
         let Some(bytes) = slot.as_ref().map(|message| message.encoded_len()) else {
             return QueueResult::Queued;
         };
@@ -148,7 +148,7 @@ impl StreamWriter {
         Stream { kind, link, queue, bytes, encoder, heartbeat, segments: None, _open }
     }
 
-    /// Ends the stream, and refuses later ones.
+    /// Ends the current stream, and prevents new streams from opening.
     pub(crate) fn close(&self) {
         *self.slot.lock() = Slot { queue: None, closed: true };
     }

@@ -16,8 +16,8 @@ use crate::snapshot::SnapshotSource;
 use crate::url::PeerUrl;
 use crate::{Error, Raft, probe, wire};
 
-/// Maximum number of remotes: members that have sent a request but are not peers yet. A new remote evicts the oldest,
-/// which is added again on its next request.
+/// Maximum number of remotes, which are members that have sent a request but are not peers yet. At the limit, a new
+/// remote evicts the oldest remote. An evicted remote is added again on its next request.
 const REMOTES_MAX: usize = 64;
 
 /// Sends raft messages to peers and receives theirs.
@@ -49,8 +49,9 @@ impl Transport {
         Ok(Self { local, members: RwLock::default(), posted_bytes: AtomicU64::new(0) })
     }
 
-    /// Sends messages, each to the peer it is addressed to. Never waits: if a queue is full, the message is dropped and
-    /// [`Raft::report_unreachable`] is called. Messages to 0, which is no member, and to unknown members are dropped.
+    /// Sends each message to the peer to which it is addressed. Never blocks: if a queue is full, the message is
+    /// dropped and [`Raft::report_unreachable`] is called. Messages to id 0, which is not a valid member id, and to
+    /// unknown members are dropped.
     ///
     /// A MsgSnap is dropped and reported as failed, because it needs a database: use [`Self::send_snapshot`].
     pub fn send(&self, messages: impl IntoIterator<Item = Message>) {
@@ -94,14 +95,14 @@ impl Transport {
         }
     }
 
-    /// Whether a peer accepts snapshots as rows. If another program has replaced the peer since it last connected, that
-    /// program refuses the rows.
+    /// Whether a peer accepts snapshots in the row format. The result may be stale: if the peer has been replaced by
+    /// another program since it last connected, that program rejects a row-format snapshot.
     pub fn accepts_rows(&self, id: u64) -> bool {
         self.peer(id).is_some_and(|peer| peer.link.accepts_rows.load(Ordering::Relaxed))
     }
 
-    /// Connects to a peer, and keeps connecting until the peer is removed. Does nothing for a known peer, for this
-    /// member itself, and after [`Self::stop`]. Invalid URLs are skipped; a peer without a valid one is unreachable.
+    /// Connects to a peer, and keeps reconnecting until the peer is removed. Does nothing for a known peer, for the
+    /// local member, or after [`Self::stop`]. Invalid URLs are skipped, and a peer without a valid URL is unreachable.
     pub fn add_peer(&self, id: u64, urls: &[impl AsRef<str>]) {
         let parsed = PeerUrl::parse_stored(id, urls);
         let mut members = self.members.write();

@@ -1,7 +1,8 @@
-//! The parser of peer URLs, and the choice among the URLs of a peer.
+//! Parses peer URLs, and selects which of a peer's URLs to dial.
 //!
-//! Requests and stored members go through the same parser, so the transport can dial each URL that [`peer_urls`]
-//! accepts. The reverse does not hold: etcd and earlier releases have stored other URLs, which must not prevent a start.
+//! The URLs in requests and the URLs of stored members use the same parser, so the transport can dial every URL that
+//! [`peer_urls`] accepts. However, a stored URL is not necessarily one that `peer_urls` accepts: etcd and earlier
+//! etched releases have stored other URLs, and those must not prevent startup.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -14,8 +15,8 @@ use crate::Error;
 /// Maximum number of URLs dialed per peer. The rest are ignored.
 const URLS_MAX: usize = 64;
 
-/// Validates the peer URLs of a request, and returns them normalized and sorted. None if one is invalid, or if there
-/// are none.
+/// Validates the peer URLs of a request, and returns them normalized and sorted. Returns `None` if any URL is invalid,
+/// or if the list is empty.
 pub fn peer_urls(given: &[String]) -> Option<Vec<String>> {
     let validate = |text: &String| {
         PeerUrl::parse(text).ok().filter(PeerUrl::is_well_formed).map(|url| url.text)
@@ -40,7 +41,7 @@ pub(crate) struct PeerUrl {
 pub(crate) enum Address {
     /// `host` is a name, or an IP address without brackets.
     Tcp { host: String, port: u16 },
-    /// A path. In the URL it takes the place of host and port.
+    /// The path of a Unix socket. In the URL, the path replaces the host and port.
     Unix(String),
     /// The peer has no valid URL, so each dial fails.
     Invalid,
@@ -181,7 +182,7 @@ fn tcp_address(authority: &str, default_port: u16) -> Option<Address> {
     Some(Address::Tcp { host, port })
 }
 
-/// Selects which of a peer's URLs to dial. It keeps the same URL until that fails, then moves to the next.
+/// Selects which of a peer's URLs to dial. The same URL is used until it fails, and then the next URL is selected.
 pub(crate) struct Picker(Mutex<PickerState>);
 
 struct PickerState {

@@ -18,8 +18,8 @@ pub(crate) const SERVER_VERSION: HeaderName = HeaderName::from_static("x-server-
 pub(crate) const MIN_CLUSTER_VERSION: HeaderName = HeaderName::from_static("x-min-cluster-version");
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
-/// Names the snapshot format that a member accepts besides etcd's database file. etcd neither sends nor reads this
-/// header.
+/// The header that announces which snapshot format a member accepts in addition to etcd's database file. etcd neither
+/// sends nor reads this header.
 pub(crate) const ACCEPTS: HeaderName = HeaderName::from_static("x-etched-takes");
 /// See [`Raft::history`](crate::Raft::history).
 pub(crate) const HISTORY: HeaderName = HeaderName::from_static("x-etched-history");
@@ -29,11 +29,12 @@ pub(crate) const ROWS: &str = "rows-1";
 /// Maximum number of bytes read from an error response. The body is a single sentence.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
 
-/// The oldest supported peer version. etcd 3.4 panics on the entry that publishes this member's name, and again after
-/// every restart. It sees this version in our requests and rejects them.
+/// The oldest supported peer version. etcd 3.4 panics on the entry that publishes the local member's name, and panics
+/// again after every restart. To prevent that, every request carries this minimum version, which makes etcd 3.4 reject
+/// the request.
 const MIN_CLUSTER: &str = "3.5.0";
 const MIN: Version = Version { major: 3, minor: 5 };
-/// The version of a peer that does not send one.
+/// The version assumed for a peer that sends no version header.
 const DEFAULT_VERSION: Version = Version { major: 2, minor: 0 };
 
 /// Rejection messages that peers match on. See [`error_from_response`].

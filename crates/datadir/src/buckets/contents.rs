@@ -4,8 +4,8 @@
 //! snapshot, or a copy of `member/snap/db` of etcd ──> Database ─┐
 //!                  a copy of `member/snap/db` of etched ──> View ┴──> Import
 //! ```
-//! The store's file of a running or killed etched ends at the last checkpoint; minutes of later writes may be in the
-//! log only. A copy of such a file is refused, because these writes would be lost without notice.
+//! The database file of a running or killed etched contains only the state at the last checkpoint. Minutes of later
+//! writes may exist only in the WAL. A copy of such a file is rejected, because those writes would be lost silently.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -43,7 +43,7 @@ pub trait RestoreSource {
 }
 
 impl<S: Source> RestoreSource for Database<S> {
-    /// Accepts the same versions as a conversion. Before 3.6 there is no version.
+    /// Accepts the same storage versions as a conversion. Databases written before etcd 3.6 have no storage version.
     fn check(&self) -> Result<(), RestoreError> {
         for name in [etcd::KEY, etcd::META] {
             let bucket = self.root().bucket(name.as_bytes()).map_err(ImportError::from)?;

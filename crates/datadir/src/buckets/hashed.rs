@@ -1,6 +1,6 @@
 //! Verifies a snapshot's hash on a separate thread while a restore imports the snapshot.
 //!
-//! Invariant: the import does not finish until the hash is verified, so a corrupt snapshot never becomes a store.
+//! Invariant: the import does not finish until the hash is verified, so a corrupt snapshot is never installed.
 
 use std::fs::File;
 use std::sync::LazyLock;
@@ -36,7 +36,8 @@ pub(crate) fn while_hashing<'f>(
     })
 }
 
-/// Duplicates the error instead of hashing again, because the file may have changed since it was imported.
+/// Copies a verification error. Hashing the file again is not an option, because the file may have changed since it was
+/// imported.
 fn clone_error(error: &Error) -> Error {
     match error {
         Error::MissingHash => Error::MissingHash,

@@ -16,7 +16,7 @@ use etched_storage::{Error, Table, View};
 
 use etched_cluster::state::has_storage_version;
 
-/// Receives all buckets with their pairs, in order.
+/// Receives all buckets and their key-value pairs, in order.
 pub trait Sink {
     /// The error that ends the transfer.
     type Error: From<Error>;
@@ -88,7 +88,8 @@ fn write_records<S: Sink>(view: &View, sink: &mut S) -> Result<(), S::Error> {
     result
 }
 
-/// Returns the `meta` rows that etched keeps in its file state instead of a table.
+/// Returns the rows of etcd's `meta` bucket that hold the raft log position. etched stores these values in the state of
+/// its database file instead of in a table.
 fn log_rows(view: &View) -> Vec<(Bytes, Bytes)> {
     let applied = view.applied();
     let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
@@ -106,7 +107,7 @@ fn log_rows(view: &View) -> Vec<(Bytes, Bytes)> {
 /// Adds the storage version, which etched derives from the cluster version instead of storing it.
 ///
 /// The row is omitted while the cluster has no version, or has version 3.0 because some members have not been seen yet.
-/// etcd omits it then too, and would not start with it.
+/// etcd also omits the row in these cases, and would not start if it were present.
 fn add_storage_version(view: &View, rows: &mut Vec<(Bytes, Bytes)>) -> Result<(), Error> {
     if rows.iter().any(|(key, _)| key == etcd::meta::STORAGE_VERSION) {
         return Ok(());
@@ -123,7 +124,7 @@ fn add_storage_version(view: &View, rows: &mut Vec<(Bytes, Bytes)>) -> Result<()
     Ok(())
 }
 
-/// The membership as etcd's JSON, without empty lists.
+/// Formats the membership as etcd's JSON, omitting empty lists.
 fn conf_state_json(state: &ConfState) -> String {
     let list = |name: &str, ids: &[u64]| {
         let ids: Vec<String> = ids.iter().map(u64::to_string).collect();

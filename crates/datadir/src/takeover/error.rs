@@ -23,7 +23,7 @@ pub enum TakeOverError {
     #[error("member/snap/db: {0}")]
     Content(ImportError),
     /// The new store cannot be written. The error contains its path.
-    #[error("cannot write the new store: {0}")]
+    #[error("cannot write the new database: {0}")]
     NewFile(#[from] StorageError),
     /// A WAL error.
     #[error(transparent)]
@@ -49,7 +49,7 @@ pub enum TakeOverError {
         /// The version in the database.
         version: String,
     },
-    /// The cluster version is too new, and the other members would keep it.
+    /// The cluster version is too new, and cannot be lowered because the cluster has other members.
     #[error(
         "its cluster has version {version}, and etched can only be a member of a cluster of version {OWN} or lower: start \
          etcd again, run `etcdctl downgrade enable {} --endpoints=MEMBER_URL`, and stop etcd when \
@@ -110,10 +110,10 @@ pub enum TakeOverError {
     Behind {
         /// Index of the database.
         database: u64,
-        /// Where the log begins.
+        /// The snapshot index after which the WAL begins.
         mark: u64,
     },
-    /// The log ends before the database.
+    /// The WAL ends before the database's applied index.
     #[error(
         "the database is at index {database}, but the write-ahead log ends at {last}: if etcd was stopped soon after \
          receiving a snapshot from its leader, start etcd once more, with the other members running, until it has \

@@ -1,7 +1,8 @@
 //! Examines a data directory of etcd without changing it.
 //!
-//! The index comes from the database, the term and later entries from the log. Both must belong to one history. The
-//! members come from the database, or [from the v2 store](super::members) before etcd 3.6.
+//! The applied index is read from the database, and the term and the later entries are read from the WAL. The database
+//! and the WAL must belong to the same raft history. The members are read from the database, or, before etcd 3.6,
+//! [from the v2 store](super::members).
 
 use std::io;
 
@@ -75,7 +76,8 @@ pub struct Examined {
     pub found: EtcdDirectory,
     /// The commit index recorded in the WAL.
     pub committed: u64,
-    /// The current and removed members at the database's index, if they override the rows in the database.
+    /// The current and removed members at the database's applied index. Set only if they must replace the member rows
+    /// in the database.
     pub members: Option<Cluster>,
 }
 
@@ -153,7 +155,7 @@ pub fn examine<D: Disk, S: Source>(
     Ok(Examined { found, committed: log.hard_state.commit, members })
 }
 
-/// The cluster in the rows of a database.
+/// Reads the cluster state from the rows of an etcd database.
 ///
 /// # Errors
 /// The rows cannot be read.
@@ -175,7 +177,7 @@ pub(super) fn read_cluster<S: Source>(
     Ok(state.members_in_v2_store(disk, paths).unwrap_or(state.cluster))
 }
 
-/// The position, version and members in the database.
+/// The raft log position, storage version and members that are recorded in an etcd database.
 struct DatabaseState {
     index: u64,
     term: u64,
@@ -192,14 +194,16 @@ impl DatabaseState {
         let cluster = cluster_rows(database)?;
         let version = rows.get(meta::STORAGE_VERSION.as_bytes())?;
         let version = match version.map(|text| String::from_utf8_lossy(&text).into_owned()) {
-            // etcd 3.4 leaves a storage version and term untouched if they came from a restored snapshot.
+            // Check the cluster version first, because etcd 3.4 keeps any storage version and term that came from a
+            // restored snapshot.
             _ if cluster.version_at_least(3, 4) && !cluster.version_at_least(3, 5) => {
                 Some(VERSION_3_4.to_owned())
             }
             Some(version) => {
                 Some(supported_version(&version).ok_or(TakeOverError::Version { version })?)
             }
-            // Without a version the schema is that of 3.5 if it has a term, which 3.5 added.
+            // A database without a storage version has the 3.5 schema if it records a term, because etcd 3.5 added that
+            // row.
             None if term > 0 => Some(VERSION_3_5.to_owned()),
             None if index > 0 => return Err(TakeOverError::TooOld),
             None => None,
@@ -212,7 +216,8 @@ impl DatabaseState {
         self.is_before_3_6().then_some(OLD_LEARNERS_MAX)
     }
 
-    /// Also checks the cluster version, because later releases write the storage version up to a few seconds after it.
+    /// Returns whether the data was written by etcd 3.4 or 3.5. The cluster version is checked too, because later
+    /// releases write the storage version up to a few seconds after the cluster version.
     fn is_before_3_6(&self) -> bool {
         matches!(self.version.as_deref(), Some(VERSION_3_5 | VERSION_3_4))
             && !self.cluster.version_at_least(3, 6)
@@ -250,7 +255,7 @@ fn number<S: Source>(rows: &Bucket<'_, S>, name: &'static str) -> Result<u64, Ta
     bytes.try_into().map(u64::from_be_bytes).map_err(|_| TakeOverError::MetaRow { name })
 }
 
-/// The rows for a table, from the bucket of the same name; empty without that bucket.
+/// Returns the rows for `table` from the bucket with the same name. The result is empty if that bucket does not exist.
 pub(super) fn table_rows<S: Source>(
     database: &Database<S>,
     table: Table,
@@ -281,8 +286,8 @@ fn newest_mark<D: Disk>(
     Ok(mark)
 }
 
-/// Reads the members at an etcd 3.4 snapshot mark from its `.snap` file, since the mark itself has none. Such a mark
-/// remains until a later release takes its first snapshot, after 100,000 entries.
+/// Reads the membership at an etcd 3.4 snapshot mark from the corresponding `.snap` file, because such a mark contains
+/// no membership. The mark remains in use until a later etcd release takes its first snapshot, after 100,000 entries.
 fn members_of_snap_file<D: Disk>(
     disk: &D,
     paths: &Paths,
@@ -335,7 +340,8 @@ fn check_commit(mark: &SnapshotMark, log: &Contents) -> Result<(), TakeOverError
 
 /// Computes the membership from the WAL alone, by applying `entries` on top of the mark.
 ///
-/// Whether a change is valid also depends on peer URLs. A mark has none, so they are taken from `known`.
+/// Whether a membership change is valid also depends on the peer URLs. A mark contains no URLs, so they are taken from
+/// `known`.
 fn members_by_log(
     mark: &SnapshotMark,
     entries: &[Entry],
@@ -355,8 +361,9 @@ fn members_by_log(
     Ok(cluster)
 }
 
-/// Compares the membership in the WAL with the database rows when no v2 store is available. Before etcd 3.6, that means
-/// the v2 store was lost, and rows that differ are stale. Later releases trust the rows.
+/// Compares the membership in the WAL with the database rows when no v2 store is available. Before etcd 3.6, a missing
+/// v2 store has been lost, and rows that differ from the WAL are stale, so a difference is an error. Later releases
+/// treat the rows as authoritative.
 fn compare_members(state: &DatabaseState, log: &Ids) -> Result<(), TakeOverError> {
     let database = Ids::from_cluster(&state.cluster);
     if *log == database {
@@ -380,8 +387,8 @@ fn check_is_member(own: u64, ids: &Ids) -> Result<(), TakeOverError> {
     Err(TakeOverError::NoMember { own, ids: ids.clone() })
 }
 
-/// Checks that this server knows all requests in the later entries. Otherwise applying them would fail after the
-/// conversion.
+/// Checks that this server supports every request in the unapplied entries. Otherwise applying those entries would fail
+/// after the conversion.
 fn check_requests(entries: &[Entry]) -> Result<(), TakeOverError> {
     let normal = entries.iter().filter(|entry| entry.kind == EntryKind::Normal);
     for entry in normal {
@@ -537,7 +544,7 @@ mod tests {
         });
     }
 
-    /// Almost every mutation breaks the checksum, so each input is also wrapped in a file with a valid one.
+    /// Almost every mutation breaks the checksum, so each input is also wrapped in a file with a valid checksum.
     #[test]
     fn fuzzed_snap_files_have_members_or_are_refused() {
         let seeds = [snapshot(), snap_file(&snapshot())];

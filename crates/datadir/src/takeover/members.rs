@@ -28,7 +28,8 @@ pub fn from_v2_store(rows: &Cluster, json: &[u8], roles: Option<&ConfState>) -> 
     }
     let Cluster { members, removed, .. } = v2store::read(json)?.cluster;
     let mut cluster = Cluster { members, removed, ..rows.clone() };
-    // The v2 store of 3.5.16 marks a learner as a voter when its peer URLs change. Raft does not.
+    // Take the roles from raft. The v2 store of etcd 3.5.16 marks a learner as a voter when its peer URLs change, but
+    // raft still treats that member as a learner.
     if let Some(roles) = roles {
         cluster.set_roles(roles);
     }
@@ -48,7 +49,7 @@ pub fn from_directory(
         return None;
     }
     let (marks, _) = etched_wal::valid_snapshots_until_damage(disk, &paths.wal).ok()?;
-    // Like etcd, this skips marks without a file. A copy of a running member can lack the newest file.
+    // Like etcd, skip marks that have no `.snap` file. A copy of a running member's directory can lack the newest file.
     let mut marks = marks.iter().rev().filter(|mark| mark.index <= index);
     let (first, mut cluster) =
         marks.find_map(|mark| Some((mark.index + 1, at_mark(disk, paths, rows, mark)?)))?;
@@ -75,14 +76,15 @@ fn at_mark(
 /// Applies an entry's effect on the membership. Returns `None` for a malformed membership change.
 fn apply_entry(cluster: &mut Cluster, rows: &Cluster, entry: &Entry) -> Option<()> {
     if entry.kind != EntryKind::Normal {
-        // A row proves that etcd accepted the learner, regardless of the learner limit and count at the time.
+        // A member row in the database proves that etcd accepted the learner, regardless of the learner limit and the
+        // number of learners at the time.
         let id = conf_change::decode(entry).ok()?.node_id;
         let has_row = rows.members.contains_key(&id) || rows.removed.contains(&id);
         return cluster
             .apply_conf_changes([entry], if has_row { usize::MAX } else { OLD_LEARNERS_MAX })
             .ok();
     }
-    // etcd has applied the entry, so a request that etched does not know is no error.
+    // etcd has already applied the entry, so a request that etched does not recognize is not an error.
     let _ = with_decoded(entry, |decoded| {
         if let Some(Request::ClusterMemberAttrSet(set)) = decoded.and_then(|found| found.request) {
             let attributes = set.member_attributes.unwrap_or_default();

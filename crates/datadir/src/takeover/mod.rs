@@ -3,18 +3,19 @@
 //! ```text
 //! db (etcd's) ──examine──> no problem ──fill──> db.takeover, one durable checkpoint at the database's index
 //!     │                                               │
-//!     ├──second name──> db.etcd-3.7, synced           │
-//!     └──────────────────────── replaced <──rename────┘ synced; the log stays as it is, and the start applies its
-//!                                                       entries after that index
+//!     ├──hard link────> db.etcd-3.7, synced           │
+//!     └──────────────────────── replaced <──rename────┘ synced; the WAL is unchanged, and startup applies the
+//!                                                       WAL entries after that index
 //! ```
-//! Until the rename, the directory belongs to etcd; after it, to etched. A crash before the rename does no harm: etcd
-//! ignores our files, and the next start of etched makes `db.takeover` again. The conversion changes none of etcd's
-//! files: the database keeps every byte under its second name, and etched continues the log, because both have the same
-//! log format.
+//! The directory belongs to etcd until the rename, and to etched afterwards. A crash before the rename is harmless:
+//! etcd ignores etched's files, and the next start of etched recreates `db.takeover`. The conversion modifies none of
+//! etcd's files. etcd's database is preserved unchanged through the hard link, and etched appends to the existing WAL,
+//! because both servers use the same WAL format.
 //!
-//! Invariant: the database is locked as etcd locks it, from the beginning until the start has locked the log. The
-//! exception is the switch, because on an SMB share a rename onto an open file fails and deletes that file. During the
-//! switch the log is locked instead, which stops an etcd or another conversion that gets the database.
+//! Invariant: the conversion holds the same lock on the database as etcd would, from the beginning until startup has
+//! locked the WAL. The only exception is the final rename, because on an SMB share a rename onto an open file fails and
+//! deletes that file. During the rename the WAL is locked instead, which stops any etcd or other conversion that
+//! acquires the database lock.
 
 pub mod error;
 pub mod examine;
@@ -47,7 +48,7 @@ pub use examine::{DiskSource, EtcdDirectory, Examined, examine};
 
 /// Temporary name of the new database file until it is complete.
 const UNFINISHED: &str = "db.takeover";
-/// Name of that file until its tables are created.
+/// Temporary name of the new database file until its tables have been created.
 const UNFINISHED_NEW: &str = "db.takeover.new";
 /// Time between two reports of progress.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -59,7 +60,7 @@ const HEAD_BYTES: usize = 128 << 10;
 /// The `--max-learners` value used for checks. A data directory does not record etcd's setting, and a lower value could
 /// drop a learner from the membership.
 pub(crate) const LEARNERS_UNKNOWN: usize = usize::MAX;
-/// bbolt's meta page has this after its 16-byte page header.
+/// The magic number that follows the 16-byte page header in a bbolt meta page.
 const BBOLT_MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 
 /// The lock on etcd's database. Hold it until the log is locked, so that a waiting etcd cannot open the log.
@@ -90,9 +91,9 @@ pub fn take_over<D: Disk>(
     })
 }
 
-/// Checks whether a start could convert the directory; None if it is not etcd's. Reads the whole database and writes
-/// nothing. If the files are only readable, their locks are shared, but they still conflict with those of a running
-/// etcd. `progress` counts bytes.
+/// Checks whether startup could convert the directory. Returns `None` if it is not an etcd data directory. Reads the
+/// whole database and writes nothing. Read-only files get shared locks, which still conflict with the locks of a
+/// running etcd. `progress` counts the bytes read.
 ///
 /// # Errors
 /// The directory cannot be converted.
@@ -104,8 +105,8 @@ pub fn check(
     Ok(check_paths(&Paths::below(data_dir, wal_dir), progress)?.map(|examined| examined.found))
 }
 
-/// The members and versions at the index of etcd's database, and whether authentication is enabled.
-/// None if there is no such database, or if it is in use.
+/// Reads the members and versions from etcd's database, as of its applied index, and whether authentication is enabled.
+/// Returns `None` if there is no etcd database, or if it is in use.
 pub fn read_etcd_cluster(paths: &Paths) -> Option<(Cluster, bool)> {
     let disk = &etched_wal::disk::RealDisk;
     let progress = &Progress::default();
@@ -143,7 +144,7 @@ struct KeptDatabase<F> {
 /// The hard link that preserves etcd's database.
 struct BackupLink {
     path: PathBuf,
-    /// Whether this conversion has created it.
+    /// Whether the current conversion created the link.
     is_new: bool,
 }
 
@@ -162,7 +163,8 @@ impl<D: Disk> Conversion<'_, D> {
             return Ok(None);
         }
         let file = {
-            // Holding the WAL lock stops another conversion from replacing the database between opening and locking it.
+            // Hold the WAL lock, so that another conversion cannot replace the database after this process has opened
+            // the file but before it has locked the file.
             let _log = self.lock_log()?;
             self.lock(|disk, path| disk.open(path, OpenMode::Write))?
         };
@@ -215,7 +217,8 @@ impl<D: Disk> Conversion<'_, D> {
         Ok(Some(DiskSource(file)))
     }
 
-    /// Locks the last segment of the log, as a running server does. None if there is no log, which `examine` reports.
+    /// Locks the last WAL segment, as a running server does. Returns `None` if there is no WAL; `examine` reports that
+    /// error later.
     fn lock_log(&self) -> Result<Option<D::File>, TakeOverError> {
         let names = self.disk.list(&self.paths.wal).unwrap_or_default();
         let Some(last) = names.iter().rfind(|name| name.ends_with(".wal")) else { return Ok(None) };
@@ -227,8 +230,8 @@ impl<D: Disk> Conversion<'_, D> {
         Ok(Some(segment))
     }
 
-    /// Returns whether the file is an etcd database. If it is missing or of another kind, opening the store reports any
-    /// error.
+    /// Returns whether the database file is in etcd's bbolt format. Returns false if the file is missing or has another
+    /// format. Any error in those cases is reported when etched opens the file as its own database.
     fn is_bbolt(&self) -> Result<bool, TakeOverError> {
         let store = &self.paths.store;
         let file = match self.disk.open(store, OpenMode::Read) {
@@ -259,7 +262,7 @@ impl<D: Disk> Conversion<'_, D> {
         Ok(indexing.map(|indexing| PreparedIndex { indexing, sums, applied: examined.found.index }))
     }
 
-    /// Reads the whole database, and imports it if there is a store.
+    /// Reads etcd's whole database, and imports it into `storage` if that is given.
     fn transfer(
         &self,
         database: &Database<&DiskSource<D::File>>,
@@ -278,7 +281,8 @@ impl<D: Disk> Conversion<'_, D> {
         import::fill(storage, kept, indexing, &mut progress, |importer| {
             // Validation has already rejected a newer version, unless the cluster has a single member.
             importer.lowers_version = true;
-            // Do not limit the index: startup needs all of it in memory right afterwards anyway.
+            // Do not limit the size of the key index, because startup needs the whole index in memory right afterwards
+            // anyway.
             importer.limits.index_bytes = usize::MAX;
             importer.import_database(database)?;
             importer.commit.rows.extend(members.iter().flat_map(Cluster::member_rows));
@@ -336,7 +340,7 @@ impl<D: Disk> Conversion<'_, D> {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(io_error("link etcd's database as", &path)(error)),
             }
-            // A conversion that was killed may have created this name already.
+            // An earlier conversion that was killed may already have created this link.
             if self.head(store)? == self.head(&path)? {
                 return Ok(BackupLink { path, is_new: false });
             }
@@ -389,6 +393,6 @@ impl ProgressLogger {
         }
         self.next = now + REPORT_INTERVAL;
         let percent = read.min(self.total) * 100 / self.total.max(1);
-        tracing::info!(percent, read, of = self.total, "taking the data directory over");
+        tracing::info!(percent, read, of = self.total, "converting the data directory");
     }
 }

@@ -1,4 +1,5 @@
-//! Validates the non-key rows of a store before startup depends on them.
+//! Validates a database's rows other than key-value records, such as members, leases and users, before startup depends
+//! on them.
 
 use bytes::Bytes;
 use etched_cluster::state::Cluster;
@@ -8,7 +9,8 @@ use etched_storage::Table;
 use crate::load::{OFFLINE_LEASE_OPTIONS, compact_rows};
 use crate::takeover::error::TakeOverError;
 
-/// Reads all non-key rows that startup reads, so that they cannot make a later startup fail.
+/// Parses all rows that startup reads, apart from key-value records, so that a malformed row cannot make a later
+/// startup fail.
 pub fn check_rows<E>(
     rows: impl Fn(Table) -> Result<Vec<(Bytes, Bytes)>, E>,
 ) -> Result<(), TakeOverError>

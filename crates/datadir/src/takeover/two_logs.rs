@@ -1,8 +1,8 @@
 //! Refuses to start when both the data directory and `--wal-dir` contain a WAL.
 //!
-//! A restore creates a new WAL next to the store. If an operator restores without `--wal-dir` and then starts with it
-//! as usual, the old WAL would be applied to the restored store. Both WALs begin with the same members, so the server
-//! cannot tell which one belongs to the store.
+//! A restore creates a new WAL in the data directory. If an operator restores without `--wal-dir` and then starts the
+//! server with the usual `--wal-dir`, the old WAL would be applied to the restored database. Both WALs begin with the
+//! same members, so the server cannot tell which WAL belongs to the database.
 
 use std::path::Path;
 
@@ -35,7 +35,7 @@ pub fn check<D: Disk>(disk: &D, paths: &Paths, store: u64) -> Result<(), TwoLogs
     Err(TwoLogs { inside, given: given.clone() })
 }
 
-/// Whether both paths lead to the same directory, also by links.
+/// Whether both paths refer to the same directory after resolving symlinks.
 fn is_same(one: &Path, other: &Path) -> bool {
     one == other || resolved(one).is_ok_and(|one| resolved(other).is_ok_and(|other| one == other))
 }

@@ -3,8 +3,8 @@
 //! ```text
 //! message   [length u64] [Message]                                  a link heartbeat is a Message as well
 //! msgapp    0                                                       link heartbeat
-//!           1 [count u64] ([length u64] [Entry])* [commit u64]      MsgApp that follows the one before
-//!           2 [length u64] [Message]                                any other
+//!           1 [count u64] ([length u64] [Entry])* [commit u64]      MsgApp that continues the previous MsgApp
+//!           2 [length u64] [Message]                                any other message
 //! ```
 //! Numbers are big-endian. The decoder is incremental: it returns each message as soon as it is complete. It allocates
 //! only for bytes that have arrived, never for an announced length, and rejects lengths above [`MESSAGE_BYTES_MAX`].
@@ -23,8 +23,8 @@ pub(crate) use msgapp::{MsgAppDecoder, MsgAppEncoder};
 
 /// Maximum size of one message, as in etcd. A larger message terminates the stream.
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
-/// Maximum number of entries in one message, because each entry has a memory overhead. Leaders put up to a megabyte
-/// into a message, which amounts to at most a fifth of this number.
+/// Maximum number of entries in one message. The limit is needed because each entry has a memory overhead. Leaders put
+/// up to one megabyte of entries into a message, which amounts to at most a fifth of this number.
 pub const ENTRIES_MAX: u64 = 1 << 20;
 
 /// Field numbers of `raftpb.Message`.

@@ -32,8 +32,8 @@ pub fn shorten_retransmission_timeouts(socket: BorrowedFd<'_>) {
 /// Returns the number of data segments sent on this socket, and how many of them were lost. A retransmission does not
 /// count as a loss if the peer reports a duplicate, which requires SACK.
 ///
-/// Returns `None` without SACK, for a Unix socket, and before Linux 4.19. Also returns `None` from a timeout until the
-/// peer responds, so that a dead peer does not look like packet loss.
+/// Returns `None` without SACK, for a Unix socket, and before Linux 4.19. Also returns `None` between a retransmission
+/// timeout and the peer's next response, so that a dead peer is not mistaken for packet loss.
 pub(super) fn sent_and_lost_segments(socket: BorrowedFd<'_>) -> Option<(u32, u32)> {
     // SAFETY: The struct contains only integers, so every bit pattern is valid.
     let (length, info) = unsafe {

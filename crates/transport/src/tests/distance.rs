@@ -20,7 +20,7 @@ async fn listener() -> (TcpListener, String) {
     (listener, url)
 }
 
-/// Reads until the bytes end with `end`. None if the connection ends before.
+/// Reads until the received bytes end with `end`. Returns `None` if the connection closes first.
 async fn read_until(stream: &mut TcpStream, end: &[u8]) -> Option<Vec<u8>> {
     let mut read = Vec::new();
     while !read.ends_with(end) {

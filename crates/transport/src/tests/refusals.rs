@@ -194,7 +194,7 @@ async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
         let response = dialer.request_idempotent(&url, request, Duration::from_secs(10)).await;
         response.unwrap().into_body()
     };
-    // Serve two responses per connection, each naming the connection, then close it.
+    // Serve two responses per connection, each containing the connection's number, and then close the connection.
     let serve = async {
         for connection in 0.. {
             let (socket, _) = listener.accept().await.unwrap();

@@ -80,7 +80,7 @@ async fn without_certificates_a_peer_with_tls_cannot_be_reached() {
     let url = format!("https://{}", listener.local_addr().unwrap());
     one.transport.add_peer(2, &[url]);
     one.transport.send([message(MessageType::MsgVote, 1, 2)]);
-    // Neither a handshake without verification nor a request in plain text may follow.
+    // The member must not fall back to an unverified handshake or to a plaintext request.
     let (mut stream, _) = listener.accept().await.unwrap();
     assert_eq!(stream.read(&mut [0]).await.unwrap(), 0, "it closes without sending a byte");
     one.wait_for(&Event::Unreachable(2)).await;

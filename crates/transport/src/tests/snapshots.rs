@@ -113,7 +113,7 @@ async fn what_the_receiver_does_not_take_is_not_made() {
         seen += 1;
         assert!(seen < 1000, "no snapshot came");
     };
-    // Wait until the sender is blocked, which shows as its source no longer being read.
+    // Wait until the sender is blocked, which is the case once it stops reading from the snapshot source.
     let mut before = u64::MAX;
     while before != made.load(Ordering::Relaxed) {
         before = made.load(Ordering::Relaxed);

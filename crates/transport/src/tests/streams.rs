@@ -159,7 +159,7 @@ async fn a_read_request_whose_answer_is_lost_is_not_sent_again() {
     one.transport.add_peer(2, &[url]);
     one.transport.send([message(MessageType::MsgReadIndex, 1, 2)]);
     let mut posts = 0;
-    // Reads and drops each connection, so that the two streams connect again and again.
+    // Read from each connection and then drop it, so that both streams keep reconnecting.
     while posts == 0 {
         posts += usize::from(is_post(&listener).await);
     }
