@@ -24,15 +24,15 @@ pub struct Backup {
     repository: Repository,
     /// Sorted by name, so a cluster's last timeline contains its newest revisions.
     pub timelines: Vec<Timeline>,
-    /// Timelines whose successor is missing, each with the name of that successor.
+    /// Pairs of an existing timeline and its successor, for each timeline whose successor is missing.
     orphans: Vec<(TimelineName, TimelineName)>,
     /// Timelines that are missing or have lost all bases without being pruned, each with its end time.
     pub lost: BTreeMap<TimelineName, Millis>,
-    /// The argument of [`Self::select_timeline`].
+    /// The timeline name that was passed to [`Self::select_timeline`], if any.
     selected_timeline: Option<String>,
 }
 
-/// The revision that a cluster had at a time.
+/// The revision that was current in a cluster at a given time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PointInTime {
     pub timeline: TimelineName,
@@ -55,7 +55,7 @@ impl Backup {
         names.sort_unstable();
         if names.is_empty() {
             let name = repository.name().to_owned();
-            // Some file systems have this directory at the root of a volume.
+            // Ignore `lost+found`, which some file systems create at the root of a volume.
             let foreign = objects || directories.iter().any(|directory| directory != "lost+found");
             return Err(if foreign { Error::Foreign(name) } else { Error::Empty(name) });
         }
@@ -64,7 +64,7 @@ impl Backup {
         for &name in &names {
             let timeline = Timeline::list(&repository, name).await?;
             for &note in &timeline.notes {
-                // `prune` removes a timeline only if its cluster has a later one.
+                // `prune` removes a timeline only if the same cluster has a later timeline.
                 if let Note::Next { time, timeline: next } = note
                     && !names.iter().any(|other| other.cluster == next.cluster && *other >= next)
                     && timeline.time_range().is_some_and(|(_, until)| until <= time)
@@ -108,18 +108,19 @@ impl Backup {
         })
     }
 
-    /// The end time and the name of each timeline that has a base.
+    /// Returns the end time and the name of each timeline that has at least one base snapshot.
     fn timeline_ends(&self) -> impl Iterator<Item = (Millis, TimelineName)> {
         self.timelines.iter().filter_map(|timeline| Some((timeline.time_range()?.1, timeline.name)))
     }
 
-    /// Stores notes that link a new timeline to the earlier ones, so that a reader notices the loss of any of them.
+    /// Stores marker objects (notes) that link a new timeline to the earlier timelines, so that a reader can detect the
+    /// loss of any of these timelines.
     pub(crate) async fn record_timeline_start(
         &self,
         name: TimelineName,
         time: Millis,
     ) -> Result<(), Error> {
-        // Each of these is the last timeline of its cluster, so a concurrent `prune` cannot be removing it.
+        // Link only to the last timeline of each cluster, which a concurrent `prune` cannot be removing.
         let last: BTreeMap<_, _> = self.timeline_ends().map(|end| (end.1.cluster, end)).collect();
         for (time, timeline) in last.into_values() {
             Note::Previous { time, timeline }.store(&self.repository, name).await?;
@@ -133,13 +134,15 @@ impl Backup {
         Ok(())
     }
 
-    /// Records in timeline `name` that the newest timelines are missing. Later writes would otherwise hide the loss.
+    /// If the successor of the newest existing timeline is missing, records this loss in timeline `name`. Later writes
+    /// would otherwise hide the loss.
     pub(crate) async fn record_missing_timelines(
         &self,
         name: TimelineName,
         time: Millis,
     ) -> Result<(), Error> {
-        // Missing successors of older timelines were recorded earlier, and may have been written off since.
+        // Consider only the newest timeline. Missing successors of older timelines were recorded earlier, and the
+        // operator may have accepted their loss since then.
         let newest = self.timeline_ends().max().map(|(_, name)| name);
         for &(_, timeline) in self.orphans.iter().filter(|(older, _)| Some(*older) == newest) {
             Note::Previous { time, timeline }.store(&self.repository, name).await?;
@@ -155,7 +158,8 @@ impl Backup {
         TimelineName { cluster, serial: last.unwrap_or(0).saturating_add(1) }
     }
 
-    /// Returns the paths of the notes that require this timeline to exist.
+    /// Returns the paths of the `Previous` notes that refer to timeline `name`. While such a note exists, the absence
+    /// of the timeline is reported as a loss.
     pub fn notes_about(&self, name: TimelineName) -> Vec<String> {
         let is_about =
             |note: &&Note| matches!(note, Note::Previous { timeline, .. } if *timeline == name);
@@ -179,7 +183,7 @@ impl Backup {
         &self.repository
     }
 
-    /// Leaves out all timelines except the one with this name.
+    /// Restricts the backup to the timeline with this name.
     ///
     /// # Errors
     /// [`Error::NoTimeline`].
@@ -194,8 +198,9 @@ impl Backup {
         Ok(self)
     }
 
-    /// Returns the most recently written timeline that `predicate` accepts, or `None` if none of them has a base. Names
-    /// do not give this order, because a restored cluster may have a lower ID.
+    /// Returns the most recently written timeline that `predicate` accepts, or `None` if no accepted timeline has a
+    /// base. Timeline names cannot be used to find the most recent timeline, because a restored cluster may have a
+    /// lower ID.
     ///
     /// # Errors
     /// [`Error::TwoTimelines`] if another accepted timeline was written at the same time.
@@ -208,7 +213,7 @@ impl Backup {
             fitting.filter_map(|timeline| Some((timeline.time_range()?, timeline))).collect();
         found.sort_by_key(|((_, until), _)| *until);
         let Some(((since, _), newest)) = found.pop() else { return Ok(None) };
-        // Within one cluster, a higher serial number started later, regardless of timestamps.
+        // Within one cluster, the timeline with the higher serial number started later, regardless of timestamps.
         let is_later = |other: &Timeline| {
             other.name.cluster == newest.name.cluster && other.name > newest.name
         };
@@ -282,12 +287,13 @@ impl Backup {
         let timeline = self.timeline_at(time)?;
         let covering =
             timeline.moments().filter(|piece| piece.since <= time && time <= piece.until);
-        // Prefer a piece to a base, which covers only one instant. While a watch catches up, all its pieces share a
-        // timestamp, and only the first one reflects the state at that time.
+        // Prefer a piece to a base, because a base covers only one instant. All pieces written while a watch is
+        // catching up have the same timestamp, and only the first of them reflects the cluster's state at that time.
         let order = PieceOrder::new(&timeline.pieces);
         let doubt =
             timeline.clock_overlaps().into_iter().find(|(from, to)| (*from..=*to).contains(&time));
-        // Prefer the piece that the fewest others contradict: a clock is usually wrong only for a short time.
+        // Prefer the piece whose timestamps conflict with the fewest other pieces, because a clock is usually wrong
+        // only for a short time.
         let best = covering.max_by_key(|piece| {
             let contradictions = Reverse(order.contradictions(*piece));
             (piece.since < piece.until, contradictions, piece.since, Reverse(piece.start))
@@ -367,7 +373,8 @@ impl Backup {
         read.await.or_else(|error: Error| if error.is_damage() { Ok(()) } else { Err(error) })
     }
 
-    /// Returns when the backup detected an auth change that was seen after `time` but may have been made before it.
+    /// Looks for a change to users or roles that the backup detected shortly after `time`, and that may therefore have
+    /// been made before `time`. Returns the time of detection.
     ///
     /// # Errors
     /// Returns an error if reading an object fails for a reason other than corruption.
@@ -392,8 +399,7 @@ impl Backup {
         Ok((users[0] != users[1]).then_some(after.time))
     }
 
-    /// Returns the last record of unversioned state (members, alarms, users, roles and leases) up to `revision`, if
-    /// any.
+    /// Returns the last record of unversioned state (members, alarms, users and roles) at or before `revision`, if any.
     ///
     /// # Errors
     /// Returns an error if the object cannot be read.

@@ -1,4 +1,4 @@
-//! Changes, read from the pieces of a timeline in the order of their revisions.
+//! Reads a timeline's changes in revision order from its pieces, which are the stored batches of changes.
 
 use std::collections::VecDeque;
 
@@ -48,7 +48,7 @@ impl KeyRange {
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        // A restore that raises the revision leaves a record without a key.
+        // A restore that bumps the revision leaves a record with an empty key. Such a record is in no range.
         !key.is_empty() && *self.start <= *key && self.end.as_ref().is_none_or(|end| *key < **end)
     }
 }
@@ -70,8 +70,8 @@ impl Change {
     }
 }
 
-/// The changes of one piece, and the leases that their keys are attached to. A lease with TTL 0 had already ended when
-/// the backup asked for its TTL.
+/// The changes in one piece, and the leases that the changed keys are attached to. A TTL of 0 means that the lease had
+/// already ended when the backup queried it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PieceChanges {
     pub changes: Vec<Change>,
@@ -81,7 +81,8 @@ pub struct PieceChanges {
 }
 
 impl PieceChanges {
-    /// Returns the known TTLs. An expired lease keeps the TTL from an earlier piece or from the base.
+    /// Returns the ID and TTL of each lease whose TTL is known. Expired leases are omitted, so that they do not
+    /// overwrite a TTL from an earlier piece or from the base.
     pub(crate) fn ttls(&self) -> impl Iterator<Item = (i64, i64)> {
         self.leases.iter().filter(|lease| lease.ttl > 0).map(|lease| (lease.id, lease.ttl))
     }
@@ -95,7 +96,7 @@ pub struct ChangeReader {
     pieces: VecDeque<Piece>,
     /// The position of the next change.
     next: Revision,
-    /// The last revision that is read.
+    /// The last revision to read.
     last: i64,
     keys: KeyRange,
 }
@@ -182,8 +183,9 @@ pub(crate) fn assign_revisions(piece: Piece, batches: Vec<Batch>) -> Result<Vec<
     Ok(changes)
 }
 
-/// Returns the position of a change in revision `main`, or `None` if it cannot directly follow the changes before
-/// `next`. A revision with changes may be complete or may continue.
+/// Returns the position (main and sub revision) of the next change, given that its main revision is `main`. `next` is
+/// the position after the previous change. The new change can continue that revision or, if that revision already has a
+/// change, start the following revision. Returns `None` for any other value of `main`.
 pub(crate) fn next_position(next: Revision, main: i64) -> Option<Revision> {
     if main == next.main {
         return Some(next);

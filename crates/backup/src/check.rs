@@ -24,10 +24,11 @@ use crate::timeline::Timeline;
 /// base.
 const ATTEMPTS: usize = 3;
 
-/// Which objects a check reads. It always reads those that have changed since this process stored or checked them.
+/// Selects the objects that a check reads. Objects that have changed since this process stored or checked them are
+/// always read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckDepth {
-    /// Other objects only need to appear in the listing.
+    /// Reads only changed objects. All other objects only need to appear in the listing.
     Names,
     /// Also reads the objects that this process has not stored or checked.
     Contents,
@@ -40,7 +41,7 @@ pub struct Health {
     pub revision: i64,
     /// The last time at which `revision` was known to be current, according to the writer's clock.
     pub until: Millis,
-    /// The corruption found in each base that is newer than the one a restore will use.
+    /// A description of the corruption in each base that is newer than the base a restore will use.
     pub damaged_bases: Vec<String>,
     /// Whether users or roles changed after the base that a restore will use. If so, `until` is when the change was
     /// detected.
@@ -68,8 +69,8 @@ pub async fn health(backup: &Backup, depth: CheckDepth) -> Result<Health, Error>
     Ok(health)
 }
 
-/// Returns the time since which the cluster's users or roles differ from the base. Also returns `None` if the states
-/// are unreadable.
+/// Returns the time since which the cluster's users or roles have differed from those in the base. Returns `None` if
+/// they do not differ, or if the state objects are unreadable.
 async fn auth_changed_at(
     repository: &Repository,
     timeline: &Timeline,
@@ -95,7 +96,8 @@ async fn auth_changed_at(
     Ok(since)
 }
 
-/// Reads the state that a restore uses to select users, and returns whether it exists.
+/// Reads the state object from which a restore of `revision` selects its users. Returns whether there is such an
+/// object.
 pub(crate) async fn check_state(
     repository: &Repository,
     timeline: &Timeline,
@@ -116,14 +118,14 @@ pub(crate) async fn check_state(
 /// The extent of the data that a running backup has stored.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WriterPosition {
-    /// The revision of its last base. Older bases do not count.
+    /// The revision of the writer's last base. The check ignores older bases.
     pub(crate) base: i64,
-    /// The position after its last stored change.
+    /// The position after the last change that the writer has stored.
     pub(crate) end: Revision,
     pub(crate) note: Option<Note>,
 }
 
-/// Lists a timeline, and checks its last revision.
+/// Lists a timeline, and checks that its last revision can be restored.
 pub(crate) async fn check(
     repository: &Repository,
     name: TimelineName,
@@ -182,7 +184,8 @@ impl Check<'_> {
                 Err(error) => return Err(error),
             };
             self.check_pieces_after(held).await?;
-            // The base's timestamp may come from a clock that was ahead, and no other object would contradict it.
+            // Ignore the base's timestamp if it is in the future. It may come from a clock that was ahead, and no other
+            // object would reveal that error.
             let seen = timeline.last_seen(&PieceOrder::new(&timeline.pieces), end);
             let base_time = Some(base.time).filter(|time| *time <= now());
             let until = seen.max(base_time).unwrap_or(base.time);
@@ -229,7 +232,7 @@ pub(crate) fn stale_base_error(timeline: TimelineName, base: Base, held: i64) ->
     Error::damaged(&base_name(timeline, base), format!("its snapshot ends at revision {held}"))
 }
 
-/// Checks a base and its parts, and returns the revision that its snapshot reaches.
+/// Checks a base and the parts of its snapshot, and returns the revision that the snapshot reaches.
 pub(crate) async fn check_base(
     repository: &Repository,
     timeline: TimelineName,

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::names::{Millis, Piece, now};
 
-/// A smaller drift between the system clock and the monotonic clock does not count as a step.
+/// The minimum drift between the system clock and the monotonic clock that counts as a clock step.
 pub(crate) const STEP_MIN: Millis = 2000;
 
 /// Compares the system clock with the monotonic clock.
@@ -39,12 +39,12 @@ impl ClockStepDetector {
 
 /// A timeline's pieces in revision order, used to find timestamps that are out of order.
 pub(crate) struct PieceOrder {
-    /// In ascending order, each paired with the earliest end time of that piece and all later ones.
+    /// The pieces in ascending order. Each is paired with the earliest end time among itself and all later pieces.
     pieces: Vec<(Piece, Millis)>,
 }
 
 impl PieceOrder {
-    /// `pieces` are in ascending order.
+    /// `pieces` must be in ascending order.
     pub(crate) fn new(pieces: &[Piece]) -> Self {
         // Skip pieces written while a watch was catching up, since their timestamps do not advance.
         let timed = pieces.iter().filter(|piece| piece.since < piece.until);

@@ -1,11 +1,11 @@
-//! The keys in which two states differ.
+//! Finds the keys that differ between two states of the key space.
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
 
 use etched_proto::mvccpb::KeyValue;
 
-/// A key that differs between two states. One of the values may be missing.
+/// A key that differs between two states of the key space. The key may be absent from one of the states.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Difference {
     pub old: Option<KeyValue>,
@@ -41,12 +41,12 @@ where
     })
 }
 
-/// Ignores revisions, because restoring a key changes them.
+/// Compares the value and the lease. Revisions are ignored, because restoring a key changes them.
 fn is_same(old: &KeyValue, new: &KeyValue) -> bool {
     old.value == new.value && old.lease == new.lease
 }
 
-/// Takes the lowest remaining key from either iterator, with its value on each side.
+/// Removes the lowest remaining key from the iterators, and returns its old and new value.
 fn next<E, O, N>(old: &mut Peekable<O>, new: &mut Peekable<N>) -> Option<Result<Difference, E>>
 where
     O: Iterator<Item = Result<KeyValue, E>>,

@@ -1,13 +1,13 @@
-//! Makes a data directory for etched or for etcd from the contents of a store.
+//! Creates a data directory for etched or for etcd from restored data.
 //!
 //! ```text
-//! etched: contents ──restore of `etched_datadir`──> <data-dir>/member
+//! etched: contents ──`etched_datadir` restore──> <data-dir>/member
 //! etcd:   <data-dir>/member.restore/
-//!           contents ──restore──> etched/member ──store becomes a database──> etched/member ─┐
-//!         <data-dir>/member <─────────────────── one rename, after all is synced ────────────┘
+//!           contents ──restore──> etched/member ──convert to bbolt database─> etched/member ─┐
+//!         <data-dir>/member <─────────────────── one rename, after fsync ────────────────────┘
 //! ```
-//! `member` appears complete or not at all. Until then, `member.restore` stops any start of etched, and the next restore
-//! removes it.
+//! The `member` directory is created atomically. Until then, the presence of `member.restore` prevents etched from
+//! starting. If the restore is interrupted, the next restore removes `member.restore`.
 
 use std::fs::File;
 use std::io::{BufWriter, Error as IoError, Write as _};
@@ -31,7 +31,7 @@ type Progress<'p> = dyn FnMut(u64, u64) + 'p;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetServer {
     Etched,
-    /// The WAL is always inside the data directory.
+    /// A release of etcd. The WAL is always placed inside the data directory.
     Etcd(Release),
 }
 
@@ -81,7 +81,7 @@ fn make_for_etcd(
     published
 }
 
-/// Gives the complete directory its final name.
+/// Renames the completed directory to its final name.
 fn publish(from: &Path, data_dir: &Path) -> Result<(), RestoreError> {
     let member = Paths::below(data_dir, None).member;
     RealDisk.rename(from, &member).map_err(io("rename", from))?;
@@ -127,8 +127,8 @@ pub(crate) fn scratch_plan(directory: &Path) -> Restore {
     }
 }
 
-/// Writes the store of a data directory as an etcd snapshot to the new file `path` in `directory`. The file is readable
-/// only by its owner.
+/// Writes the database of a data directory as an etcd snapshot to the new file `path` in `directory`. The file is
+/// readable only by its owner.
 pub(crate) fn write_snapshot(
     data_dir: &Path,
     directory: &Path,

@@ -1,9 +1,10 @@
 //! Encrypts objects in the `age` format.
 //!
-//! A writer is given only public keys. It adds an ephemeral in-memory key so that it can read its own objects, which it
-//! needs to merge pieces and inspect snapshots.
+//! A writer is given only public keys. It also encrypts for an ephemeral in-memory key, because it must read its own
+//! objects to merge pieces and inspect snapshots.
 //!
-//! A later writer needs the fingerprint from the last piece, so the header carries it in a stanza that `age` ignores.
+//! The next writer needs the fingerprint from the last piece, but cannot decrypt that piece. The fingerprint is
+//! therefore also stored in a header stanza that `age` ignores.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -29,7 +30,7 @@ type Identity = Arc<dyn age::Identity + Send + Sync>;
 /// The public and secret keys available to a command. The default value has no keys.
 #[derive(Clone, Default)]
 pub struct Encryption {
-    /// Includes the public key of `own`.
+    /// The public keys to encrypt for, including the public half of the writer's ephemeral key, `own`.
     recipients: Vec<Recipient>,
     is_post_quantum: bool,
     own: Option<Identity>,
@@ -137,7 +138,7 @@ impl Encryption {
 }
 
 impl fmt::Debug for Encryption {
-    /// Leaves out the secret keys.
+    /// Omits the secret keys.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("Encryption")
             .field("recipients", &self.recipients.len())
@@ -147,13 +148,14 @@ impl fmt::Debug for Encryption {
 
 /// Returns the lines that are not comments.
 fn lines(text: &str) -> impl Iterator<Item = &str> {
-    // Editors add a byte order mark, and the text can consist of several files.
+    // Strip a byte order mark from every line, because editors add such marks and the text can be a concatenation of
+    // several files.
     text.lines()
         .map(|line| line.trim_start_matches('\u{feff}').trim())
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// A recipient that writes its bytes to the header in hex. It does not use the file key.
+/// A pseudo-recipient that writes `bytes` to the `age` header in hex. It does not use the file key.
 struct Note<'n> {
     bytes: &'n [u8],
     is_post_quantum: bool,
@@ -171,7 +173,7 @@ impl age::Recipient for Note<'_> {
     }
 }
 
-/// Reads the unencrypted note from an encrypted object's header.
+/// Reads the bytes that `encrypt` stored unencrypted in an object's header.
 pub(crate) fn read_note(encrypted: &[u8]) -> Option<Vec<u8>> {
     let mut header =
         encrypted.split(|byte| *byte == b'\n').take_while(|line| !line.starts_with(b"---"));

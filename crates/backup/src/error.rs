@@ -5,7 +5,7 @@ use std::io;
 
 use crate::names::{Millis, TimelineName};
 
-/// An error of a backup.
+/// An error from reading or writing a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{repository:?} is not a location for a backup: {reason}")]

@@ -1,10 +1,11 @@
 //! Distinguishes a cluster from a recreated one with the same id, revision and last write.
 //!
-//! A running backup reads all keys of the cluster after each connection, and follows their changes. Each piece has
-//! a digest of them. A cluster continues a timeline only if it has the same digest at that revision.
+//! A running backup hashes all keys of the cluster after connecting, and updates the hashes as the keys change. Each
+//! piece stores a digest of these hashes, called the fingerprint. A cluster continues a timeline only if its keys have
+//! the same digest at the fingerprint's revision.
 //!
-//! The digest is a hash of a sum of hashes. The sum itself is not stored: the difference of two sums would let a reader
-//! without a key test guesses of one value.
+//! The digest is a hash of a sum of hashes. The sum itself is not stored: the difference of two sums would allow
+//! someone without the decryption key to verify a guess of a single value.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -15,12 +16,12 @@ use prost::Message as _;
 
 use crate::format::Fingerprint;
 
-/// Maximum number of keys that a partial fingerprint covers, starting from the lowest.
+/// Maximum number of keys that a partial fingerprint covers, starting from the lowest key.
 const PARTIAL_KEYS_MAX: usize = 10_000;
 /// Number of sorted vectors that hold the entries. A hash table would need up to three times the memory while growing.
 const SHARDS: u64 = if cfg!(test) { 4 } else { 4096 };
 
-/// The hash of a key, and the hash of the key with its value and its revisions.
+/// A hash of the key alone, and a hash of the key together with its value and revisions.
 type Entry = (u64, [u8; 16]);
 
 /// Hashes of all keys of a cluster.
@@ -28,13 +29,14 @@ type Entry = (u64, [u8; 16]);
 pub(crate) struct KeyHashes {
     shards: Vec<Vec<Entry>>,
     hasher: RandomState,
-    /// The hashes of the first puts. Directly after a full read, these belong to the lowest keys.
+    /// The hashes from the first calls to `put`. Immediately after all keys have been read, these are the hashes of the
+    /// lowest keys.
     lowest: Vec<u128>,
     sum: u128,
     keys: u64,
     /// The revision of the last change. More changes may follow in the same revision.
     changed: i64,
-    /// The last complete revision, with its sum and its number of keys.
+    /// The last complete revision, with the sum of the hashes and the number of keys at that revision.
     complete: (i64, u128, u64),
 }
 
@@ -103,7 +105,8 @@ impl KeyHashes {
         Fingerprint { revision, keys, is_whole: true, digest: digest_of(sum) }
     }
 
-    /// Whether these hashes match a fingerprint. They must have just been read at the fingerprint's revision.
+    /// Whether these hashes match a fingerprint. The hashes must have been read at the fingerprint's revision, with no
+    /// changes applied since.
     pub(crate) fn matches(&self, fingerprint: &Fingerprint) -> bool {
         let keys = usize::try_from(fingerprint.keys).unwrap_or(usize::MAX);
         let sum = match fingerprint.is_whole {

@@ -16,7 +16,7 @@ use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
 use prost::Message as _;
 
-/// A skippable frame of 12 bytes, with the version of the format.
+/// The header of a skippable frame with a 12-byte payload, followed by the format version.
 const MAGIC: [u8; 12] = *b"\x50\x2A\x4D\x18\x0C\x00\x00\x00ebk1";
 /// Size of the skippable frame, including the CRC and the length.
 const HEADER_BYTES: usize = MAGIC.len() + 8;
@@ -34,12 +34,13 @@ pub(crate) struct PieceContent {
     /// predecessors.
     #[prost(message, repeated, tag = "2")]
     pub(crate) leases: Vec<Lease>,
-    /// Present even in a piece without changes.
+    /// The most recent change. It is set even if this piece contains no changes.
     #[prost(message, optional, tag = "3")]
     pub(crate) last_change: Option<LastChange>,
     #[prost(message, optional, tag = "4")]
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// The cluster's compact revisions during this piece, starting with the last one before the piece.
+    /// The cluster's compact revisions during this piece, starting with the compact revision in effect before the
+    /// piece.
     #[prost(int64, repeated, tag = "5")]
     pub(crate) floors: Vec<i64>,
 }
@@ -55,13 +56,14 @@ pub(crate) struct EncodedPiece {
     pub(crate) last_change: Option<LastChange>,
     #[prost(message, optional, tag = "4")]
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// The cluster's compact revisions during this piece, starting with the last one before the piece.
+    /// The cluster's compact revisions during this piece, starting with the compact revision in effect before the
+    /// piece.
     #[prost(int64, repeated, tag = "5")]
     pub(crate) floors: Vec<i64>,
 }
 
 impl EncodedPiece {
-    /// Begins a batch without events.
+    /// Starts a new, empty batch.
     pub(crate) fn begin_batch(&mut self, time: i64) {
         self.batches.push(Batch { time, events: Vec::new() }.encode_to_vec());
     }
@@ -108,7 +110,7 @@ impl LastChange {
     }
 }
 
-/// Covers a key, its value, its revisions and its lease.
+/// Computes a checksum over a key, its value, its revisions and its lease.
 pub(crate) fn checksum(kv: &KeyValue) -> u32 {
     crc32c::crc32c(&kv.encode_to_vec())
 }
@@ -127,8 +129,8 @@ pub(crate) struct Batch {
     pub(crate) events: Vec<Event>,
 }
 
-/// The contents of a base, which hold no secrets and are never encrypted. The snapshot itself ends with a hash of its
-/// bytes.
+/// The contents of a base object, which is the manifest of a snapshot. It contains no secrets and is never encrypted.
+/// The snapshot itself ends with a hash of its bytes.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct BaseContent {
     #[prost(uint64, tag = "1")]
@@ -141,14 +143,14 @@ pub(crate) struct BaseContent {
     /// The checksums of the parts, if they are encrypted.
     #[prost(fixed32, repeated, tag = "4")]
     pub(crate) checksums: Vec<u32>,
-    /// Whether the writer verified the revision in the name against the snapshot. If not, that revision may be too
-    /// high.
+    /// Whether the writer verified that the snapshot contains the revision in the base's name. If not, that revision
+    /// may be too high.
     #[prost(bool, tag = "5")]
     pub(crate) is_checked: bool,
     #[prost(message, optional, tag = "6")]
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// The lowest revision in any of the timeline's bases when this base was written, or 0 if the writer does not store
-    /// notes.
+    /// The oldest revision that any snapshot of the timeline contained when this base was written. It is 0 if the
+    /// writer was a release that does not store the marker objects in the `notes` directory.
     #[prost(int64, tag = "7")]
     pub(crate) oldest: i64,
 }
@@ -160,14 +162,15 @@ pub(crate) struct Fingerprint {
     pub(crate) revision: i64,
     #[prost(uint64, tag = "2")]
     pub(crate) keys: u64,
-    /// Whether it covers all keys. Otherwise it covers the lowest ones.
+    /// Whether the digest covers all keys. Otherwise it covers only the lowest keys.
     #[prost(bool, tag = "3")]
     pub(crate) is_whole: bool,
     #[prost(bytes = "vec", tag = "4")]
     pub(crate) digest: Vec<u8>,
 }
 
-/// Whether authentication is enabled, and the revision of users and roles. Enabling it does not change the revision.
+/// Whether authentication is enabled, and the revision of users and roles. Enabling authentication does not change that
+/// revision.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Auth {
     #[prost(bool, tag = "1")]

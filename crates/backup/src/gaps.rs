@@ -10,7 +10,7 @@ use crate::notes::Note;
 use crate::snapshot::base_name;
 use crate::timeline::Timeline;
 
-/// An inclusive range of revisions that no piece covers.
+/// An inclusive range of revisions whose changes are not stored in any piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gap {
     pub first: i64,
@@ -20,12 +20,12 @@ pub struct Gap {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GapKind {
-    /// The revisions cannot be restored, and no note explains why.
+    /// The revisions cannot be restored, and the backup has no record of pruning or compaction that would explain this.
     Lost,
     Pruned,
     /// The cluster compacted the revisions before the backup could read them.
     Skipped,
-    /// The revisions were backed up by a release that wrote no notes, so they may have been pruned.
+    /// The revisions were backed up by a release that did not record pruning, so they may have been pruned or lost.
     Unknown,
     /// A later base contains the revisions, but not their timestamps. Their pieces may never have been stored.
     WithoutTimes,
@@ -60,11 +60,12 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
         }
     }
     // `prune` writes its note before it deletes objects, whereas a writer writes its `Stored` note after it stores
-    // them. So take `Stored` notes from the earlier listing, and other notes from the new one.
+    // objects. To avoid reporting a false loss, use the `Stored` notes from the earlier listing, and all other notes
+    // from the new listing.
     let Timeline { mut notes, mut pieces, .. } = Timeline::list(repository, timeline.name).await?;
     notes.retain(|note| !note.is_stored());
     notes.extend(timeline.notes.iter().filter(|note| note.is_stored()));
-    // A base is required in the listing only if its note existed both before and after.
+    // Expect a base in the listing only if the base's note existed both before and after that listing.
     notes.retain(|note| note.base().is_none() || timeline.notes.contains(note));
     // A listing taken during a merge can miss pieces.
     pieces.extend(&timeline.pieces);
@@ -141,7 +142,8 @@ fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
     } else if about().any(|note| matches!(note, Note::Pruned(_))) {
         Some(GapKind::Pruned)
     } else if about().any(|note| note.is_stored()) {
-        // The next writer skips lost revisions that the cluster has compacted. They are still a loss.
+        // The next writer also records lost revisions as skipped if the cluster has compacted them. They still count as
+        // lost.
         Some(GapKind::Lost)
     } else {
         about().next().map(|_| GapKind::Skipped)
@@ -150,8 +152,9 @@ fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
 
 /// Returns the time ranges for which a restore may have different users or roles than the cluster had.
 ///
-/// An auth change needs a state record for its time and a base for its passwords. Either can be lost, but a killed
-/// writer or two quick changes leave the same objects behind.
+/// Restoring an auth change requires a state object, which records its time, and a base, which contains its passwords.
+/// If either is absent, it may have been lost. However, a killed writer or two changes in quick succession produce the
+/// same set of objects.
 ///
 /// # Errors
 /// Returns an error if reading an object fails for a reason other than corruption.

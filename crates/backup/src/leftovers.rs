@@ -1,7 +1,7 @@
 //! Finds objects left by a killed writer or an interrupted `prune`: snapshot parts and timelines that have no base.
 //!
-//! A base may exist even though no listing shows it. These objects are therefore removed only if they do not form a
-//! complete snapshot, or if they would have expired even with their base.
+//! A base may exist even though no listing shows it. Apparent leftovers are therefore removed only if they do not form
+//! a complete snapshot, or if they would have expired even with their base.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,11 @@ use crate::names::{Millis, TimelineName, checksum_from_name};
 use crate::snapshot::{is_whole_snapshot, snapshot_id};
 use crate::timeline::Timeline;
 
-/// How long after storing its last part a writer may still complete a base.
+/// The time for which a writer may still complete a base after storing the last part of its snapshot.
 const UNFINISHED_GRACE_PERIOD: Millis = 24 * 3_600_000;
 
-/// Returns the names of the leftovers among a timeline's `objects`. States from before `horizon` need not be retained.
+/// Returns the names of the leftovers among a timeline's `objects`. Restore points from before `horizon` need not be
+/// retained.
 pub(crate) async fn leftovers(
     backup: &Backup,
     timeline: &Timeline,
@@ -84,7 +85,8 @@ async fn may_be_whole(
     parts: &[&Object],
 ) -> Result<bool, Error> {
     let repository = backup.repository();
-    // `prune` has no secret key. A running backup must not download the same parts each hour.
+    // Assume that encrypted parts are complete, because `prune` has no secret key. Also skip parts that were already
+    // verified, so that a running backup does not download the same parts every hour.
     let may_be_whole = parts.iter().any(|part| checksum_from_name(&part.name).is_some())
         || parts.iter().all(|part| repository.has_changed(part) == Some(false))
         || is_whole_snapshot(repository, timeline, id).await?;

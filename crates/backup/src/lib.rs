@@ -10,11 +10,11 @@
 //!
 //! | name | contents |
 //! | --- | --- |
-//! | `changes/START-END-SINCE-UNTIL.zst` | a piece: the changes in `START..END`, seen between SINCE and UNTIL |
+//! | `changes/START-END-SINCE-UNTIL.zst` | a piece: the batch of changes `START..END`, seen from SINCE to UNTIL |
 //! | `bases/REVISION-FLOOR-TIME-ID.zst` | a base: the manifest of a full snapshot; FLOOR is its compact revision |
 //! | `snapshots/ID/NUMBER.zst` | a part: one chunk of that snapshot |
 //! | `states/REVISION-TIME.zst` | a state: members, alarms, users and roles, which a watch does not report |
-//! | `notes/KIND-...zst` | a note: records which revisions and timelines must exist, or why they are absent |
+//! | `notes/KIND-...zst` | a note: a marker for revisions and timelines that must exist or are known to be absent |
 //!
 //! Invariants:
 //! - Objects are written atomically and are immutable. An object's name states what it covers, so a listing reveals all

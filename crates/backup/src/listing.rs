@@ -10,13 +10,13 @@ use std::time::UNIX_EPOCH;
 
 use crate::names::Millis;
 
-/// Maximum directory depth, which is that of `TIMELINE/snapshots/ID`. The limit stops symlink loops.
+/// Maximum directory depth, which is the depth of `TIMELINE/snapshots/ID`. The limit stops symlink loops.
 const DEPTH_MAX: usize = 3;
 
 /// An object's metadata in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Object {
-    /// Its path in the repository.
+    /// The object's path in the repository.
     pub(crate) name: String,
     pub(crate) bytes: u64,
     pub(crate) stored: Millis,
@@ -28,14 +28,14 @@ impl Object {
     fn from_metadata(name: String, metadata: &Metadata) -> io::Result<Self> {
         let modified = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
         let bytes = metadata.len();
-        // `object_store` returns this ETag when it stores a file.
+        // This is the same ETag that `object_store` returns when it stores a file.
         let e_tag = format!("{:x}-{:x}-{bytes:x}", metadata.ino(), modified.as_micros());
         let stored = Millis::try_from(modified.as_millis()).unwrap_or(Millis::MAX);
         Ok(Self { name, bytes, stored, e_tag: Some(e_tag) })
     }
 }
 
-/// The files in `directory` of `root`, and in the directories below it.
+/// Recursively lists the files in `directory`, which is relative to `root`.
 pub(crate) fn files(root: &Path, directory: &str) -> io::Result<Vec<Object>> {
     let mut objects = Vec::new();
     for (name, metadata) in entries(&root.join(directory))? {
@@ -49,7 +49,7 @@ pub(crate) fn files(root: &Path, directory: &str) -> io::Result<Vec<Object>> {
     Ok(objects)
 }
 
-/// The entries of a directory, without the files that are being written. Links are followed.
+/// Lists a directory, omitting temporary files that are still being written. Follows symbolic links.
 pub(crate) fn entries(directory: &Path) -> io::Result<Vec<(String, Metadata)>> {
     let mut found = Vec::new();
     for entry in if_present(directory, fs::read_dir(directory))?.into_iter().flatten() {

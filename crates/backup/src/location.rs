@@ -16,7 +16,7 @@ const SCHEMES: [&str; 9] = ["s3", "s3a", "gs", "az", "azure", "abfs", "abfss", "
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Location {
     Directory(PathBuf),
-    /// An object store, and the prefix in it.
+    /// An object store, and the backup's prefix within it.
     Bucket(Box<Url>, ObjectStoreScheme, Path),
 }
 
@@ -68,7 +68,7 @@ impl Location {
             return Err("nothing may follow ? or #: settings come from the environment");
         }
         let (scheme, prefix) = ObjectStoreScheme::parse(&url).map_err(|_| LOCATION_HINT)?;
-        // In Azure's URLs, this part is the container.
+        // In Azure URLs, the user name position holds the container name.
         let has_user = !url.username().is_empty() && scheme != ObjectStoreScheme::MicrosoftAzure;
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
         match scheme {

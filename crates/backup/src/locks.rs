@@ -1,13 +1,12 @@
 //! Recognises lock and election keys, for all tools that restore old keys into a running cluster.
 //!
 //! A restored lock blocks other clients and is never released. If a held lock's key is modified or deleted, two clients
-//! may both believe that they hold the lock. The store does not mark these keys, so they are identified by name or
-//! value.
+//! may both believe that they hold the lock. etcd does not mark these keys, so they are identified by name or value.
 
 use bytes::Bytes;
 use etched_proto::mvccpb::KeyValue;
 
-/// Words that suggest that a key is a simple single-key lock, as opposed to an entry in a lock queue.
+/// Words suggesting that a key is a single-key lock, as opposed to an entry in a lock queue.
 const LOCK_WORDS: [&[u8]; 6] =
     [b"lock", b"locks", b"mutex", b"leader", b"election", b"leaderelection"];
 
@@ -35,7 +34,7 @@ pub fn is_named_like_lock(kv: &KeyValue) -> bool {
     kv.lease != 0 && (lock_name(&kv.key, kv.lease).is_some() || has_lock_word(&kv.key))
 }
 
-/// Also matches possible locks with arbitrary names, whose value is empty or a binary UUID.
+/// Like `is_named_like_lock`, but also matches any leased key whose value is empty or looks like a binary UUID.
 pub fn may_be_lock(kv: &KeyValue) -> bool {
     let is_token = kv.value.is_empty() || (kv.value.len() == 16 && !kv.value.is_ascii());
     is_named_like_lock(kv) || (kv.lease != 0 && is_token)

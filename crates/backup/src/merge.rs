@@ -1,4 +1,4 @@
-//! Merges small pieces.
+//! Merges small pieces (stored batches of changes) into larger ones.
 //!
 //! A running backup stores one piece per second, or 86,400 per day. It therefore merges consecutive pieces, by storing
 //! the merged piece first and then deleting the originals. A crash in between leaves overlapping pieces, which readers
@@ -59,7 +59,8 @@ struct Group {
 
 impl Group {
     fn can_add(&self, piece: Piece, bytes: usize) -> bool {
-        // After a pause, the backup does not know when the changes were made. A merged piece would hide the pause.
+        // Do not merge across a period in which the backup was paused. The times of the changes made in that period are
+        // unknown, and a merged piece would hide this.
         self.pieces.last().is_none_or(|last| {
             last.end == piece.start
                 && last.until == piece.since

@@ -1,7 +1,7 @@
 //! Names of the objects of a backup.
 //!
-//! They contain revisions and times, so that a list of names shows what can be restored. Revisions have leading zeros:
-//! the order of the names is the order of the revisions.
+//! Names contain revisions and times, so a listing alone shows what can be restored. Revisions are zero-padded, so
+//! names sort in revision order.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,7 +18,7 @@ pub(crate) fn now() -> Millis {
     Millis::try_from(since.as_millis()).unwrap_or(Millis::MAX)
 }
 
-/// The end of each object's name. `zstd -d` decompresses an object.
+/// The suffix of an unencrypted object's name. `zstd -d` can decompress such an object.
 const SUFFIX: &str = ".zst";
 /// The suffix of an encrypted object's name, which follows the checksum.
 const ENCRYPTED_SUFFIX: &str = ".zst.age";
@@ -52,8 +52,8 @@ pub struct TimelineName {
     pub serial: u32,
 }
 
-/// Names the object that holds the changes in `start..end`. `end` falls inside a revision if that revision continues in
-/// the next piece.
+/// The name of a piece, which is an object that holds the changes in `start..end`. `end` falls inside a revision if
+/// that revision continues in the next piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Piece {
     pub start: Revision,
@@ -66,7 +66,8 @@ pub struct Piece {
     pub checksum: Option<u32>,
 }
 
-/// Names a full snapshot, including its history. It contains all changes up to `revision`, and possibly later ones.
+/// The name of a base, which describes a full snapshot including its history. The snapshot contains all changes up to
+/// `revision`, and possibly later changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Base {
     pub revision: i64,
@@ -142,7 +143,7 @@ impl FromStr for TimelineName {
     }
 }
 
-/// Reads a name, and accepts only the form that `Display` writes.
+/// Parses a name, accepting only the exact form that `Display` writes.
 fn parse_canonical<T: fmt::Display>(name: &str, read: impl FnOnce() -> Option<T>) -> Result<T, ()> {
     read().filter(|read| read.to_string() == name).ok_or(())
 }

@@ -1,4 +1,4 @@
-//! Notes distinguish data that is absent for a known reason from data that was lost.
+//! Notes are marker objects that distinguish data that is absent for a known reason from data that was lost.
 //!
 //! A note is an object in a timeline's `notes` directory. All its information is in its name. A restore never depends
 //! on a note.
@@ -17,8 +17,8 @@ pub(crate) enum Note {
     Skipped { first: i64, last: i64 },
     /// Another timeline began at this time.
     Next { time: Millis, timeline: TimelineName },
-    /// The preceding timeline, which had a base and ended at `time`. `prune` removes this note before it removes that
-    /// timeline.
+    /// Identifies the preceding timeline, which had a base and ended at `time`. `prune` removes this note before it
+    /// removes the preceding timeline.
     Previous { time: Millis, timeline: TimelineName },
     /// Pieces covering all of these revisions were stored before this note was written.
     Stored { first: i64, last: i64 },
@@ -61,7 +61,7 @@ impl Note {
         })
     }
 
-    /// The first and the last revision that the note is about.
+    /// Returns the first and last revision that the note refers to.
     pub(crate) fn revisions(self) -> Option<(i64, i64)> {
         match self {
             Self::Pruned(last) => Some((0, last)),
@@ -110,7 +110,7 @@ impl Note {
         repository.put_plain(&self.path(timeline), &[]).await.map(drop)
     }
 
-    /// The notes of a timeline, without those of unknown kinds.
+    /// Lists the notes of a timeline, skipping notes of unknown kinds.
     pub(crate) async fn list(
         repository: &Repository,
         timeline: TimelineName,

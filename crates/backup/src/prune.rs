@@ -6,11 +6,11 @@
 //! ```
 //! Changes are kept from the last base before `now - hours`, so that any later point in time can be restored.
 //!
-//! The final state of a lost cluster is the most valuable one. The end of each timeline, and the last revision before
-//! each gap, are therefore kept as long as the daily bases.
+//! The final state of a lost cluster is its most valuable restore point. The end of each timeline, and the last
+//! revision before each gap, are therefore kept as long as the daily bases.
 //!
-//! A listing can omit objects, so each timeline is listed twice. Objects that follow a missing base or piece are kept
-//! as long as if it were present.
+//! A listing can omit objects, so each timeline is listed twice. If a base or piece is missing, the objects after it
+//! are retained for the same time as if nothing were missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,7 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// States from before this time need not be retained, except for the last one.
+    /// Returns the time before which restore points need not be retained, except for the last restore point.
     fn horizon(self, now: Millis) -> Millis {
         now - (Millis::from(self.hours) * HOUR).max(Millis::from(self.days) * DAY)
     }
@@ -66,7 +66,8 @@ struct ExpiredObjects {
 }
 
 impl ExpiredObjects {
-    /// Returns the highest revision that may depend on the expired objects. A retained piece can start before its base.
+    /// Returns the highest revision that may depend on the expired objects. This includes the revision of the
+    /// replacement base, because a retained piece can start before that base.
     fn last_revision(&self) -> Option<i64> {
         let of_pieces = self.pieces.iter().map(|piece| piece.end.main - 1);
         let replaced = self.replaced_by.map(|base| base.revision);
@@ -129,20 +130,21 @@ pub(crate) async fn prune_at(
             pruned.objects.extend(remove_timeline_notes(backup, *name, is_dry_run).await?);
         }
     }
-    // A note can both belong to an expired timeline and refer to one.
+    // Remove duplicates. A note is listed twice if it belongs to one expired timeline and refers to another.
     let mut named = BTreeSet::new();
     pruned.objects.retain(|name| named.insert(name.clone()));
     damage.map_or(Ok(pruned), Err)
 }
 
-/// Whether a note shows that a timeline continued past both its last listed object and `horizon`.
+/// Whether the listing of a timeline is incomplete: a later timeline's note shows that `listed` ended after both its
+/// last listed object and `horizon`.
 fn is_listing_truncated(backup: &Backup, listed: &Timeline, horizon: Millis) -> bool {
     let end = listed.time_range().map_or(horizon, |(_, until)| until.max(horizon));
     let mut notes = backup.timelines.iter().flat_map(|later| &later.notes);
     notes.any(|note| matches!(*note, Note::Previous { time, timeline } if timeline == listed.name && time > end))
 }
 
-/// Checks the base that replaces the old objects.
+/// Verifies the base that restores will depend on once the expired objects are removed.
 async fn check_replacement(
     repository: &Repository,
     timeline: TimelineName,
@@ -185,7 +187,7 @@ async fn remove(
         Some(note) if old.has_all_bases(timeline) => {
             repository.delete(&note.path(timeline.name)).await
         }
-        // If the disk was full, there is space for the note only after the deletions.
+        // The first attempt to store the note failed. If the disk was full, the deletions have now freed space for it.
         Some(note) if !is_noted => note.store(repository, timeline.name).await,
         _ => Ok(()),
     }
@@ -226,19 +228,21 @@ fn find_expired(
     if first.time > since {
         return ExpiredObjects::default();
     }
-    // An older timeline can expire entirely. The last timeline holds the cluster's current state.
+    // An older timeline can expire entirely. The last timeline never does, because it holds the cluster's current
+    // state.
     let all_since = (is_last || ended >= since).then(|| last_base(since).unwrap_or(first));
     let days = (0..Millis::from(keep.days)).map(|day| (now / DAY - day + 1) * DAY - 1);
     let days = days.take_while(|end| *end >= first.time);
     let daily = days.filter(|end| is_last || end - DAY < ended).filter_map(last_base);
     let ends = chain_ends(timeline, is_last, now - Millis::from(keep.days) * DAY);
     let kept: BTreeSet<Base> = daily.copied().chain(ends.iter().map(|(base, _)| *base)).collect();
-    // After a step of the clock, a later revision may have an earlier time.
+    // Check the revision as well as the time, because after a clock step a later revision may have an earlier
+    // timestamp.
     let is_recent = |revision, time| {
         all_since.is_some_and(|base| time >= base.time || revision > base.revision)
     };
     let is_old = |base: &Base| !is_recent(base.revision, base.time) && !kept.contains(base);
-    // The last state up to a revision describes the cluster at that revision.
+    // The cluster's state at a revision is described by the last state object at or before that revision.
     let described =
         |revision| timeline.states.iter().rfind(|state| state.revision <= revision).copied();
     let revisions = kept.iter().chain(all_since).map(|base| base.revision);
@@ -286,21 +290,22 @@ fn old_base_notes(
     noted().filter(is_old).map(|base| Note::Base(base).path(timeline.name)).collect()
 }
 
-/// Returns each base whose chain of pieces ends after `since`, at a gap or at the end of the timeline, together with
-/// that end.
+/// Finds the chains of consecutive pieces that end after `since`, either at a gap or at the end of the timeline.
+/// Returns the base that each chain starts from, and the position at which the chain ends.
 fn chain_ends(timeline: &Timeline, is_last: bool, since: Millis) -> Vec<(Base, Revision)> {
     let spans = timeline.spans_of_bases().into_iter().zip(&timeline.bases).enumerate();
     let end = |(at, (span, base)): (usize, (Span, &Base))| {
         let next = timeline.bases.get(at + 1);
         let end = Revision::start_of(span.last + 1);
-        // The pieces after a hole count too, because the hole may be only in the listing.
+        // Include the pieces after a hole, because the missing piece may exist and only be absent from the listing.
         let after_hole = timeline.pieces.iter().filter(|piece| {
             piece.start > end && next.is_none_or(|next| piece.end.main <= next.revision)
         });
         let after_hole = after_hole.map(|piece| (piece.end, piece.until)).max();
         let (end, until) = after_hole.unwrap_or((end, span.until));
         let is_end = match next {
-            // A daily base no longer has any pieces.
+            // A base that is kept only as a daily restore point has no pieces left, so it does not count as the end of
+            // a chain.
             Some(next) => {
                 span.last < next.revision && timeline.pieces.iter().any(|piece| piece.end == end)
             }
@@ -344,7 +349,7 @@ mod tests {
     #[test]
     fn each_moment_of_the_last_hours_and_one_moment_of_each_day_before_stay() {
         let now = 100 * DAY + 5 * HOUR;
-        // A base every 12 hours and a piece every hour, for 40 days. The revision is the hour.
+        // Create a base every 12 hours and a piece every hour, for 40 days. The revision number equals the hour number.
         let hours = now / HOUR - 40 * 24..now / HOUR;
         let base = |hour| Base { revision: hour, floor: 1, time: hour * HOUR, id: hour as u32 };
         let piece = |hour| Piece {

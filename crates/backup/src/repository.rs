@@ -41,7 +41,7 @@ pub struct Repository {
     store: Arc<dyn ObjectStore>,
     /// The root directory, if the repository is not a bucket.
     root: Option<PathBuf>,
-    /// A hint that is appended to each error of the store.
+    /// A hint that is appended to every error from the object store.
     hint: &'static str,
     encryption: Arc<Encryption>,
     /// The objects that this process has stored or verified. A running backup evicts entries that it no longer needs.
@@ -49,8 +49,8 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Opens a directory or a URL such as `s3://bucket/prefix`. The credentials come from the environment, with the names
-    /// that the tools of each provider use. Creates the directory if `create` is set.
+    /// Opens a directory or a URL such as `s3://bucket/prefix`. Credentials are read from the same environment
+    /// variables that the provider's tools use. Creates the directory if `create` is set.
     ///
     /// # Errors
     /// [`Error::BadLocation`], [`Error::Settings`], [`Error::Empty`].
@@ -89,7 +89,7 @@ impl Repository {
         Self { name: name.to_owned(), store, root: None, hint: "", encryption, verified: whole }
     }
 
-    /// The same repository with these keys.
+    /// Returns the same repository, configured with these encryption keys.
     #[must_use]
     pub fn with_encryption(self, encryption: Encryption) -> Self {
         Self { encryption: Arc::new(encryption), ..self }
@@ -182,7 +182,7 @@ impl Repository {
         checksum_from_name(name).is_none() || self.encryption.has_identity()
     }
 
-    /// The fingerprint of an encrypted object.
+    /// Reads the fingerprint from the unencrypted header of an encrypted object.
     pub(crate) async fn fingerprint(&self, name: &str) -> Result<Option<Fingerprint>, Error> {
         let note = read_note(&self.get_raw(name).await?);
         Ok(note.and_then(|note| Fingerprint::decode(&*note).ok()))
@@ -193,7 +193,7 @@ impl Repository {
         M::decode(self.get(name).await?).map_err(|error| Error::damaged(name, error))
     }
 
-    /// All objects in a directory and in the directories below it.
+    /// Lists all objects in a directory, recursively.
     pub(crate) async fn objects(&self, directory: &str) -> Result<Vec<Object>, Error> {
         if let Some(root) = self.root.clone() {
             let directory = directory.to_owned();
@@ -210,7 +210,8 @@ impl Repository {
 
     /// Returns the top-level directories, and whether there are any top-level objects.
     pub(crate) async fn directories(&self) -> Result<(Vec<String>, bool), Error> {
-        // "Create folder" makes an object with the name of the prefix. Some tools add an empty file instead.
+        // Ignore directory markers. "Create folder" in a storage browser creates an object named like the prefix, and
+        // some tools add an empty file instead.
         let is_marker =
             |name: &str| matches!(name, ".keep" | ".bzEmpty" | ".emptyFolderPlaceholder");
         if let Some(root) = self.root.clone() {
@@ -279,7 +280,7 @@ impl Repository {
     }
 }
 
-/// Listings may return an ETag with or without quotes.
+/// Strips the quotes from an ETag, because listings may return it with or without them.
 fn unquoted(e_tag: String) -> String {
     e_tag.trim_matches('"').to_owned()
 }

@@ -1,12 +1,13 @@
-//! Makes a data directory or a snapshot file with the data of one revision.
+//! Restores one revision into a data directory or a snapshot file.
 //!
 //! ```text
-//! View ──records that the cluster had not compacted──> restore of `etched_datadir` ──> directory ──> snapshot file
+//! View ──records that the cluster had not compacted──> `etched_datadir` restore ──> directory ──> snapshot file
 //! ```
-//! The restore blocks, so it has a thread of its own. The result appears complete or not at all.
+//! The restore blocks, so it runs on a dedicated thread. The result is created atomically.
 //!
-//! All members of a new cluster need equal data, also if they are restored at different times. So the directory has only
-//! the leases that keys are attached to at the revision, and no alarms, which concern the old members.
+//! All members of a new cluster need identical data, even if they are restored at different times. The directory
+//! therefore contains only the leases that have keys attached at the revision. It contains no alarms, because those
+//! refer to the old members.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap};
@@ -54,8 +55,8 @@ pub enum RestoreError {
 pub struct Restored {
     /// The corruption found in each skipped base.
     pub damaged_bases: Vec<String>,
-    /// Set if users or roles changed between this time and the restored revision. The directory contains the older
-    /// ones.
+    /// Set if users or roles changed between this time and the restored revision. The directory then contains the users
+    /// and roles from before the change.
     pub stale_auth_time: Option<Millis>,
     /// The auth state in the restored directory.
     pub auth: Auth,
@@ -70,12 +71,12 @@ pub struct Restored {
 pub enum HistoryRetention {
     /// Keep the history that the cluster had not compacted, so the result is about as large as the cluster was.
     Uncompacted,
-    /// Keep the history from this revision on. It must not exceed the restored revision.
+    /// Keep the history from this revision on. This revision must not be later than the restored revision.
     From(i64),
 }
 
-/// Creates the data directory described by `plan`, ignoring its `snapshot` and `skip_hash_check` fields. The directory
-/// temporarily also holds the base and the later changes.
+/// Creates the data directory described by `plan`, ignoring its `snapshot` and `skip_hash_check` fields. While the
+/// restore runs, the directory also holds temporary copies of the base snapshot and of the later changes.
 ///
 /// # Errors
 /// [`RestoreError`]. Nothing is left behind on failure.
@@ -107,7 +108,7 @@ pub async fn restore(
     };
     let restored = restored.await;
     if restored.is_err() && is_new {
-        // This fails if the directory is not empty, in which case its contents are not ours.
+        // Removal fails if the directory is not empty. In that case this restore did not create its contents.
         let _ = std::fs::remove_dir(&dir);
     }
     restored
@@ -223,8 +224,8 @@ impl Contents {
         Ok(())
     }
 
-    /// Imports the records that survive the compaction. A server would also remove the others, but its database file
-    /// would not shrink.
+    /// Imports only the records that survive the compaction. A server would remove the compacted records itself, but
+    /// its database file would not shrink.
     fn import_records(
         &self,
         leases: &mut Leases,
@@ -242,8 +243,8 @@ impl Contents {
         })
     }
 
-    /// Returns the sorted revisions at or below the compact revision that survive, which is the last one of each key. A
-    /// tombstone survives only at the compact revision itself.
+    /// Returns the sorted revisions at or below the compact revision that survive the compaction, which are the last
+    /// revision of each key. A tombstone survives only if it is at the compact revision itself.
     fn remaining(&self) -> Result<Vec<etcd::Revision>, Error> {
         let Some(floor) = self.compaction else { return Ok(Vec::new()) };
         let mut last = HashMap::new();
@@ -280,7 +281,8 @@ impl RestoreSource for Contents {
     }
 }
 
-/// Returns the auth state at a revision. A base may be newer than the last state record, which can be delayed or lost.
+/// Returns the auth state at a revision. It comes from a base if the base is newer than the last state object, which
+/// can happen because state objects can be delayed or lost.
 async fn auth_at(
     backup: &Backup,
     timeline: &Timeline,
@@ -299,13 +301,13 @@ async fn auth_at(
             Err(error) if error.is_damage() => None,
             content => content?.auth,
         };
-    // A clock that was ahead makes an old base look new.
+    // Compare the auth revisions too, because an old base looks new if the clock was ahead when it was written.
     let is_later = |auth: &Auth| state.auth.is_none_or(|known| auth.revision >= known.revision);
     Ok(base_auth.filter(is_later).or(state.auth))
 }
 
-/// Returns the index of the first base whose auth state is `auth`. Only snapshots contain passwords, so an older base,
-/// or one after the revision, may fit better than the newest.
+/// Returns the index of the first base whose auth state is `auth`. Only snapshots contain passwords, so the best match
+/// may be an older base, or a base taken after the restored revision, rather than the newest base.
 async fn find_base_with_auth(
     backup: &Backup,
     timeline: &Timeline,
@@ -322,8 +324,8 @@ async fn find_base_with_auth(
     Ok(None)
 }
 
-/// Returns the last compact revision that was set while `revision` was current. An empty piece may be the only record
-/// of it.
+/// Returns the last compact revision that was set while `revision` was the current revision. Such a compaction may be
+/// recorded only in a piece without changes.
 async fn last_floor(backup: &Backup, timeline: &Timeline, revision: i64) -> Result<i64, Error> {
     let end = Revision::start_of(revision + 1);
     let idle = timeline.pieces.iter().rfind(|piece| piece.start == end && piece.end == end);
@@ -346,7 +348,7 @@ fn import_pairs(
     Ok(())
 }
 
-/// Two fields of a `KeyValue`. Decoding this type skips the value.
+/// The key and lease fields of a `KeyValue`. Decoding this type skips the value.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Attachment {
     #[prost(bytes = "bytes", tag = "1")]
@@ -360,7 +362,7 @@ struct Attachment {
 struct Leases {
     /// The lease ID of each key that has a lease.
     by_key: HashMap<Vec<u8>, i64>,
-    /// The granted TTLs that the backup knows.
+    /// The granted TTLs that the backup has recorded, by lease ID.
     ttls: HashMap<i64, i64>,
 }
 
@@ -374,7 +376,7 @@ impl Leases {
         }
     }
 
-    /// Reads the leases of the snapshot. A piece may have a newer TTL.
+    /// Reads the snapshot's leases. A TTL already read from a piece takes precedence, because it may be newer.
     fn read(&mut self, bucket: &Bucket<'_, File>) -> Result<(), ImportError> {
         let mut entries = bucket.entries()?;
         while let Some(entry) = entries.next()? {

@@ -8,8 +8,8 @@
 //! A transaction has no effect if any of its keys was modified after the revision that was read. Repeating the call
 //! then finds the remaining differences. Restored keys get new revisions.
 //!
-//! A transaction that the cluster rejects as too large is split. A value too large for any transaction is compared and
-//! put in separate requests, so a concurrent write between the two is overwritten.
+//! A transaction that the cluster rejects as too large is split. For a value that is too large for any transaction, the
+//! comparison and the put are separate requests, so a concurrent write between these requests is overwritten.
 //!
 //! Keys are reattached to their leases. An expired lease is granted again with its original ID and TTL, so the key
 //! expires unless a client renews the lease.
@@ -30,7 +30,7 @@ const CHANGES_MAX: usize = 128;
 /// separate transaction.
 const BYTES_MAX: usize = 1 << 20;
 
-/// How the keys of a cluster are restored.
+/// Options for restoring keys into a running cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KeysPlan {
     /// The cluster revision to compare the backup with, or `None` for the current revision.
@@ -39,18 +39,19 @@ pub struct KeysPlan {
     pub apply: bool,
 }
 
-/// The result of a restore of keys.
+/// The result of restoring keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeysRestored {
     /// The revision of the cluster with which the backup was compared.
     pub revision: i64,
     /// Number of selected keys that differ. All of them were written if the plan has `apply` set.
     pub keys: usize,
-    /// Keys that differ, but were not chosen.
+    /// Number of keys that differ but were not selected.
     pub skipped: usize,
-    /// Whether the cluster or the backup has any of the keys.
+    /// Whether the range contains any key, in the cluster or in the backup.
     pub has_keys: bool,
-    /// Number of these keys' leases whose TTL is not in the backup. If expired, they are granted with [`UNKNOWN_TTL`].
+    /// Number of leases of the selected keys whose TTL is not in the backup. If such a lease has expired, it is granted
+    /// again with [`UNKNOWN_TTL`].
     pub unknown_leases: usize,
 }
 
@@ -70,8 +71,8 @@ pub enum KeysError {
     Changed { key: bytes::Bytes, revision: i64, made: usize },
 }
 
-/// Compares the cluster with the keys of `view`. Calls `choose` with each difference, in which `old` is the cluster's value,
-/// and then changes a chosen key if the plan says so.
+/// Compares the cluster's keys with those in `view`. Calls `choose` with each difference, in which `old` is the
+/// cluster's value. If `choose` returns true and `plan.apply` is set, the key is restored.
 ///
 /// # Errors
 /// [`KeysError`].

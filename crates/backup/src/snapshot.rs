@@ -1,6 +1,7 @@
-//! A snapshot of etcd in parts of bounded size.
+//! Stores and reads an etcd snapshot as a series of objects of bounded size, called parts.
 //!
-//! A snapshot has what a watch cannot report: the history since the last compaction, and the passwords of users.
+//! A snapshot contains data that a watch cannot report: the history since the last compaction, and the passwords of
+//! users.
 
 use std::io::{self, Write};
 
@@ -16,7 +17,7 @@ use crate::repository::Repository;
 use crate::snapshot_info::{PageCache, SnapshotInfo};
 use crate::timeline::parse_names;
 
-/// Bytes of a part before compression.
+/// The size of a part before compression, in bytes.
 const PART_BYTES: usize = if cfg!(test) { 20_000 } else { 4 << 20 };
 
 /// Stores a snapshot as it streams in, and creates the base object once all parts are stored.
@@ -27,7 +28,7 @@ pub struct BaseWriter {
     part: Vec<u8>,
     parts: Parts,
     content: BaseContent,
-    /// Bytes of the stored parts.
+    /// The total size of the stored parts, in bytes.
     stored: u64,
     hash: TrailingHash,
     /// Set before the base is stored, because the object may exist even if the request fails.
@@ -88,7 +89,7 @@ impl BaseWriter {
         Ok(())
     }
 
-    /// Bytes of the stored parts, which are compressed.
+    /// Returns the total compressed size of the stored parts, in bytes.
     pub fn stored_bytes(&self) -> u64 {
         self.stored
     }
@@ -113,7 +114,7 @@ impl BaseWriter {
         self.store_part().await?;
         self.part = Vec::new();
         let held = self.parts.inspect(&self.repository, revision).await?;
-        // It is higher if the member was compacted beyond the revision in the meantime.
+        // The snapshot's revision can also be higher, if the member was compacted beyond `revision` in the meantime.
         if held.revision != revision {
             return Err(Error::OldSnapshot { held: held.revision, wanted: revision });
         }
@@ -145,7 +146,7 @@ fn part_name(timeline: TimelineName, id: u32, part: u32) -> String {
     format!("{}/{part:06}.zst", parts_directory(timeline, id))
 }
 
-/// The id in the name of a part.
+/// Extracts the snapshot ID from the name of a part.
 pub(crate) fn snapshot_id(name: &str) -> Option<u32> {
     u32::from_str_radix(name.split_once("/snapshots/")?.1.split('/').next()?, 16).ok()
 }
@@ -166,7 +167,7 @@ pub(crate) async fn is_whole_snapshot(
     Ok(hash.ends_with_hash())
 }
 
-/// The names of the parts of a base, in their order.
+/// Returns the object names of the parts of a base's snapshot, in order.
 pub(crate) fn part_names(
     timeline: TimelineName,
     base: Base,
@@ -248,7 +249,7 @@ impl Parts {
 /// Verifies a streamed snapshot against its trailing hash.
 struct TrailingHash {
     hash: HashingWriter<io::Sink>,
-    /// The last bytes so far. They may be the hash.
+    /// The most recent bytes of the stream, which may turn out to be the trailing hash.
     tail: Vec<u8>,
     bytes: u64,
 }

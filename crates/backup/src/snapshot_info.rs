@@ -1,6 +1,7 @@
 //! Reads the revision, the compact revision and the auth state from a snapshot.
 //!
-//! Behind a load balancer or a proxy, a snapshot may come from a member that lags. Its stream does not say so.
+//! Behind a load balancer or a proxy, a snapshot may come from a member that lags. The snapshot stream does not
+//! indicate this.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -12,7 +13,7 @@ use crate::format::Auth;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SnapshotInfo {
-    /// The snapshot has all changes up to here, and maybe later ones.
+    /// The snapshot contains all changes up to this revision, and possibly later changes.
     pub(crate) revision: i64,
     /// The snapshot's compact revision.
     pub(crate) floor: i64,

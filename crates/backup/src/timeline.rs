@@ -27,9 +27,9 @@ pub struct Timeline {
 pub struct Span {
     pub first: i64,
     pub last: i64,
-    /// When the first base of the span was taken. Revisions before it have no known time.
+    /// When the first base of the span was taken. The times of revisions before that base are unknown.
     pub since: Millis,
-    /// When `last` was still the newest revision.
+    /// The last time at which `last` was known to be the newest revision.
     pub until: Millis,
 }
 
@@ -60,7 +60,7 @@ impl Timeline {
         Ok((timeline, objects))
     }
 
-    /// Adds the bases that have a note and exist, although the listing lacks them.
+    /// Adds the bases that are absent from the listing, but that a note refers to and that turn out to exist.
     async fn add_noted_bases(&mut self, repository: &Repository) -> Result<(), Error> {
         for base in self.notes.iter().filter_map(|note| note.base()) {
             if let Err(at) = self.bases.binary_search(&base)
@@ -187,7 +187,7 @@ impl Timeline {
         }
     }
 
-    /// The last revision that a writer has noted as stored, unless it was pruned.
+    /// Returns the last revision that a `Stored` note records, unless that revision was pruned.
     pub(crate) fn last_noted(&self) -> Option<i64> {
         let stored = self.notes.iter().filter(|note| note.is_stored());
         let last = stored.filter_map(|note| Some(note.revisions()?.1)).max()?;
@@ -206,7 +206,7 @@ impl Timeline {
         }
     }
 
-    /// All pieces, and an empty piece for each base. Together they map times to revisions.
+    /// Returns all pieces, plus a synthetic empty piece for each base. Together they map times to revisions.
     pub(crate) fn moments(&self) -> impl Iterator<Item = Piece> {
         let bases = self.bases.iter().map(|base| {
             let end = Revision::start_of(base.revision + 1);
@@ -245,7 +245,8 @@ impl Timeline {
         pauses
     }
 
-    /// The position after the last change that can be restored. A writer continues here. None if there is no base.
+    /// Returns the position after the last restorable change, which is where a writer continues. Returns `None` if
+    /// there is no base.
     pub fn end(&self) -> Option<Revision> {
         let start = Revision::start_of(self.bases.last()?.revision + 1);
         Some(self.chain(start).last().map_or(start, |piece| piece.end))

@@ -38,7 +38,8 @@ pub struct Verified {
     pub is_compared: bool,
     /// Whether the restore lacks a change of users or roles.
     pub has_stale_auth: bool,
-    /// A later revision that the cluster is known to have reached. Set only when verifying the backup's last revision.
+    /// A revision beyond the end of the backup that the cluster is known to have reached. Set only when verifying the
+    /// backup's last revision.
     pub later_revision: Option<i64>,
     /// The backup's end time. Set only when verifying its latest revision.
     pub until: Option<Millis>,
@@ -53,7 +54,7 @@ pub enum VerifyError {
     Cluster(#[from] ClusterError),
     #[error("cannot restore the backup: {0}")]
     Restore(etched_datadir::error::RestoreError),
-    #[error("cannot read the restored store: {0}")]
+    #[error("cannot read the restored database: {0}")]
     Store(Box<StartError>),
     #[error("{damage}; revision {revision} can still be restored from another base")]
     DamagedBase { revision: i64, damage: String },
@@ -85,7 +86,8 @@ impl VerifyError {
     }
 }
 
-/// Restores a revision in a temporary directory; None is the last one. With `access`, compares its HashKV with the cluster's.
+/// Restores a revision into a temporary directory. `None` selects the last revision. If `access` is given, compares the
+/// HashKV of the result with the cluster's.
 ///
 /// # Errors
 /// [`VerifyError`].
@@ -168,8 +170,8 @@ async fn verify_listed(
     }
 }
 
-/// Restores a base alone, with the changes up to the next base. Returns the revision that this gives, or None if the base
-/// and its note were removed after the listing.
+/// Restores from this specific base, applying the changes up to the next base. Returns the resulting revision, or
+/// `None` if the base and its note were removed after the listing.
 ///
 /// # Errors
 /// [`VerifyError`].
@@ -188,7 +190,7 @@ pub async fn verify_base(
         let repository = backup.repository();
         let name = timeline.name;
         if !repository.exists(&base_name(name, base)).await? {
-            // `prune` removes the note before the base.
+            // `prune` removes a base's note before the base itself, so the base was lost if its note still exists.
             let is_lost = repository.exists(&Note::Base(base).path(name)).await?;
             return if is_lost { Err(error) } else { Ok(None) };
         }
@@ -225,7 +227,7 @@ async fn restore_base(
     let last = alone.spans().pop().map_or(base.revision, |span| span.last);
     let next = timeline.bases.iter().find(|next| **next > base);
     let revision = next.map_or(last, |next| next.revision.min(last));
-    // A restore to a time after this base chooses its users by one of these states.
+    // A restore to a time after this base uses one of these state objects to select its users.
     for state in
         timeline.states.iter().filter(|state| (base.revision..=revision).contains(&state.revision))
     {

@@ -1,11 +1,11 @@
-//! The keys of a cluster at one revision, and their history up to it.
+//! Reads a cluster's keys at one revision, and their history up to that revision.
 //!
 //! ```text
 //! base ────> temporary file, a bbolt database ──┐
 //! pieces ──> temporary file, one row per change ┴──> index of some keys ──> rows, in the order of the keys
 //! ```
-//! The index has a limited size. If the keys do not fit, the view reads its files once more for the next keys. The files
-//! have no name, so nothing stays behind when the process is killed.
+//! The index has a limited size. If not all keys fit, the view rereads its files for each further range of keys. The
+//! temporary files are unnamed, so nothing is left behind if the process is killed.
 
 use std::collections::{BTreeMap, btree_map};
 use std::fs::File;
@@ -45,7 +45,7 @@ pub struct View {
     pub(crate) changes_end: u64,
     revision: i64,
     keys: KeyRange,
-    /// The base, with the actual revision and floor of its snapshot.
+    /// The base, with the actual revision and compact revision of its snapshot.
     base: Base,
     pub(crate) leases: BTreeMap<i64, i64>,
     /// The auth state in the snapshot.
@@ -55,7 +55,7 @@ pub struct View {
     damages: Vec<String>,
 }
 
-/// A row of the file of changes.
+/// A row in the temporary file of changes.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Row {
     #[prost(int64, tag = "1")]
@@ -76,7 +76,7 @@ struct KeyOnly {
 /// A callback that receives each snapshot record as a revision and an encoded [`KeyValue`].
 pub(crate) type VisitRecord<'a> = dyn FnMut(etcd::Revision, &[u8]) -> Result<(), Error> + 'a;
 
-/// Where the newest value of a key is.
+/// The location of a key's newest value.
 #[derive(Debug, Clone, Copy)]
 enum Location {
     Database(etcd::Revision),
@@ -85,8 +85,8 @@ enum Location {
 }
 
 impl View {
-    /// Opens the state at a revision from the newest base. Creates temporary files in `scratch`, sized like the
-    /// database plus all changes to these keys since the base.
+    /// Opens a view of a revision, using the newest base. Creates temporary files in `scratch`, which are as large as
+    /// the database plus all changes to `keys` since the base.
     ///
     /// # Errors
     /// [`Error::NoRevision`], or an error from reading an object.
@@ -129,7 +129,8 @@ impl View {
         let mut damages = Vec::new();
         let mut damaged_after = 0;
         for base in bases {
-            // An older base needs all pieces that a later one needs.
+            // Skip a base that depends on a piece already found to be damaged. An older base needs all the pieces that
+            // a later base needs.
             if base.revision <= damaged_after {
                 continue;
             }
@@ -221,7 +222,7 @@ impl View {
         Ok(rows.flush()?)
     }
 
-    /// The base of the view. The times of earlier changes are not known.
+    /// Returns the view's base. The times of changes before the base are unknown.
     pub fn base(&self) -> Base {
         self.base
     }
@@ -265,7 +266,7 @@ impl View {
         row.map(|row| Ok(decode::<Lease>(&row)?.ttl)).transpose()
     }
 
-    /// All keys that exist at the revision, in their order.
+    /// Iterates over all keys that exist at the view's revision, in key order.
     pub fn rows(&self) -> Rows<'_> {
         self.rows_at(self.revision)
     }
@@ -331,7 +332,7 @@ impl View {
         Ok(())
     }
 
-    /// A row, and the offset after it.
+    /// Reads the row at `offset`, and returns it with the offset of the next row.
     fn row(&self, offset: u64) -> Result<(Row, u64), Error> {
         let mut length = [0; LENGTH_BYTES];
         self.changes.read_exact_at(&mut length, offset)?;
@@ -341,8 +342,8 @@ impl View {
         Ok((decode(&row)?, start + row.len() as u64))
     }
 
-    /// Finds the values at a revision of the keys from `first` on. If there are too many, also returns the first key that
-    /// did not fit.
+    /// Locates the values at `revision` of the keys from `first` onwards. If not all keys fit in the index, also
+    /// returns the first key that did not fit.
     fn find(
         &self,
         revision: i64,
@@ -384,7 +385,7 @@ impl View {
     }
 }
 
-/// Locates the latest value of each key, keeping as many of the lowest keys as fit in memory.
+/// Maps keys to the location of their latest value. If memory runs short, only the lowest keys are kept.
 struct Index {
     locations: BTreeMap<Bytes, Location>,
     bytes: usize,
@@ -409,7 +410,7 @@ impl Index {
         if old.is_some() {
             self.bytes -= bytes;
         }
-        // One key always fits, so that each pass makes progress.
+        // Always keep at least one key, so that each pass makes progress.
         while self.bytes > INDEX_BYTES && self.locations.len() > 1 {
             let (key, _) = self.locations.pop_last().expect("there are several");
             self.bytes -= key.len() + ENTRY_BYTES;

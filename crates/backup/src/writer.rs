@@ -1,10 +1,11 @@
-//! Collects the events of a watch, and stores them in pieces.
+//! Buffers the events of a watch, and stores them in batches called pieces.
 //!
 //! The caller decides when a piece is complete, and stops reading its watch while [`Writer::is_full`]. A slow or
 //! unavailable object store therefore applies backpressure to the watch instead of filling memory.
 //!
 //! A change is timestamped on arrival, which is inaccurate while the watch lags behind the cluster. In that case the
-//! caller fetches the cluster's revision, and pieces cover no later time until that revision has arrived.
+//! caller fetches the cluster's revision, and the time covered by pieces does not advance until the watch has delivered
+//! that revision.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,8 @@ use crate::repository::Repository;
 
 /// In-memory size of events at which a piece must be stored. It may be exceeded by one watch response.
 const PIECE_BYTES: usize = 4 << 20;
-/// Maximum lag of a change's timestamp. A longer delay is recorded as a pause between two pieces.
+/// Maximum error of a change's timestamp. If a change may have been delayed for longer, a pause is recorded between two
+/// pieces.
 const DELAY_MAX: Millis = 2000;
 
 /// The writer of a timeline.
@@ -41,9 +43,9 @@ pub struct Writer {
     arriving: Revision,
     since: Millis,
     until: Millis,
-    /// A revision that has not arrived yet, and a time at which it was the cluster's latest revision.
+    /// A revision that the watch has not delivered yet, and a time at which it was the cluster's latest revision.
     awaited: Option<(i64, Millis)>,
-    /// The time of the last stored change. The next piece covers no earlier time.
+    /// The time of the last stored change. The time range of the next piece does not start before this.
     pub(crate) stored_time: Millis,
     pub(crate) last_change: Option<LastChange>,
     /// The fingerprint at the last complete revision.
@@ -53,7 +55,7 @@ pub struct Writer {
     content: EncodedPiece,
     /// The time of the last buffered change, or `None` if all changes are stored.
     collected_time: Option<Millis>,
-    /// The leases of the collected keys.
+    /// The leases of the keys in the buffered changes.
     leases: BTreeSet<i64>,
     /// The in-memory size of the buffered changes when decoded.
     bytes: usize,
@@ -62,8 +64,8 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Continues a timeline at `start`. At the time `now`, the change before `start` must have been the last one, or the
-    /// first events must come from a watch that is catching up.
+    /// Creates a writer that continues a timeline at `start`. Either the change before `start` must have been the
+    /// cluster's latest change at time `now`, or the first events must come from a watch that is catching up.
     pub fn new(
         repository: Repository,
         timeline: TimelineName,
@@ -168,7 +170,7 @@ impl Writer {
             self.since = time;
         }
         self.since = self.since.max(self.stored_time);
-        // A clock may be set back. The order of the pieces must not change then.
+        // Never decrease `until`, so that the pieces stay in order even if the clock is set back.
         self.until = self.until.max(time).max(self.since);
     }
 
@@ -187,7 +189,7 @@ impl Writer {
     /// Records that the cluster has compacted the revisions before `floor`.
     pub(crate) fn record_floor(&mut self, floor: i64) {
         if floor > self.floor {
-            // A restore of an earlier revision in this piece needs the earlier floor.
+            // Also store the previous compact revision, which is needed to restore an earlier revision in this piece.
             self.content.floors.push(std::mem::replace(&mut self.floor, floor));
         }
     }
@@ -197,7 +199,7 @@ impl Writer {
         self.start
     }
 
-    /// The note that names the stored revisions, if there are any.
+    /// Returns the `Stored` note for the revisions that this writer has stored, if there are any.
     pub(crate) fn note(&self) -> Option<Note> {
         let first = self.first;
         let last = self.start.main - 1;
@@ -267,7 +269,7 @@ impl Writer {
         Ok(Some(piece))
     }
 
-    /// Stores the data that has no revisions: members, alarms, users and roles.
+    /// Stores the unversioned state: members, alarms, users and roles.
     ///
     /// # Errors
     /// [`Error::Storage`].

@@ -11,7 +11,7 @@ use super::variables::{Variables, check_name, endpoint, is_true, settings};
 /// Environment variables that set the S3 endpoint, in order of precedence.
 pub(super) const S3_ENDPOINTS: [&str; 3] =
     ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-/// Settings of a profile that need a program, a browser or a second login.
+/// Profile settings that are unsupported because they require an external program, a browser or a second login.
 const UNSUPPORTED: [&str; 7] = [
     "sso_session",
     "sso_start_url",
@@ -86,8 +86,8 @@ pub(super) fn s3(
     Ok((builder, hint))
 }
 
-/// Whether the environment specifies the store and the credentials, but no profile. An unreadable file then affects
-/// neither.
+/// Whether the environment specifies both the endpoint and the credentials, and selects no profile. In that case an
+/// unreadable profile file can affect neither the endpoint nor the credentials.
 fn needs_no_profile(env: &Variables) -> bool {
     let has_any = |names: &[&str]| names.iter().any(|name| env.contains_key(*name));
     has_any(&["AWS_ACCESS_KEY_ID"])
@@ -99,7 +99,7 @@ fn variable_name(setting: &str) -> String {
     format!("AWS_{}", setting.trim_start_matches("aws_").to_uppercase())
 }
 
-/// Sets a variable unless it has a value.
+/// Sets a variable unless it is already set.
 fn set_default(env: &mut Variables, variable: &str, value: Option<&String>) {
     if let Some(value) = value {
         env.entry(variable.to_owned()).or_insert_with(|| value.clone());
@@ -146,7 +146,8 @@ fn add_credentials(env: &mut Variables, name: &str, profile: &Variables) -> Resu
     Ok(())
 }
 
-/// Rejects settings that `object_store` would ignore, silently falling back to the instance role.
+/// Rejects credential settings that `object_store` would ignore. It would otherwise silently fall back to the instance
+/// role.
 fn check_credentials(env: &Variables) -> Result<(), String> {
     let sources = [
         ("AWS_ACCESS_KEY_ID", None),
@@ -181,7 +182,8 @@ fn sts_endpoint(region: &str) -> Option<String> {
     (!suffix.is_empty()).then(|| format!("https://sts.{region}.amazonaws.com{suffix}"))
 }
 
-/// Sets the endpoints that `object_store` does not know. With `is_virtual`, the bucket is a part of the host name.
+/// Configures the endpoints that `object_store` does not support itself. If `is_virtual` is set, the bucket name is
+/// part of the host name.
 fn choose_host(env: &mut Variables, bucket: &str, mut is_virtual: bool) {
     const VIRTUAL: &str = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST";
     let region = region(env);

@@ -54,7 +54,8 @@ pub(super) fn azure(mut env: Variables, url: &str) -> Result<MicrosoftAzureBuild
     Ok(builder)
 }
 
-/// Rejects credentials that `object_store` would ignore, silently falling back to the machine's managed identity.
+/// Rejects credentials that `object_store` would ignore. It would otherwise silently fall back to the machine's managed
+/// identity.
 fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), String> {
     use AzureConfigKey as Key;
     let has = |key: Key| builder.get_config_value(&key).is_some_and(|value| value != "false");
@@ -116,7 +117,8 @@ fn check_file(env: &Variables) -> Result<(), String> {
     }
 }
 
-/// The account name is in the path for an emulator, and in the host name for Azure. A signature works with any name.
+/// Extracts the account name from an endpoint URL. An emulator has the name in the path, and Azure has it in the host
+/// name. A shared access signature works with any account name.
 fn account_from_endpoint(endpoint: &str) -> Option<String> {
     let url = Url::parse(endpoint).ok()?;
     let in_path = url.path_segments()?.find(|part| !part.is_empty());

@@ -85,7 +85,7 @@ pub(crate) fn open(
 }
 
 fn check_google(env: &Variables) -> Result<(), String> {
-    // `object_store` looks for this file only in the usual directory.
+    // `object_store` looks for gcloud's credentials file only in the default directory.
     let usual = env.get("HOME").map(|home| Path::new(home).join(".config/gcloud"));
     if let Some(directory) = env
         .get("CLOUDSDK_CONFIG")

@@ -72,7 +72,7 @@ impl ListRequest {
     /// Validates a page, and adds a synthetic continuation token if the page is truncated and has none.
     pub(super) fn checked_page(&self, page: Vec<u8>) -> Result<Vec<u8>, HttpError> {
         let mut page = String::from_utf8(page).map_err(invalid)?;
-        // Stores have several names for the root element, such as ListBucketResult and ListObjectsV2Output.
+        // Object stores use different names for the root element, such as ListBucketResult and ListObjectsV2Output.
         let is_end =
             |tag: &str| tag.contains("List") && (tag.starts_with("</") || tag.contains("/>"));
         let Some(end) = page.rfind('<').filter(|at| is_end(&page[*at..])) else {
@@ -89,7 +89,8 @@ impl ListRequest {
             let marker = marker.ok_or_else(|| {
                 invalid("the object store truncated a listing without naming the next page")
             })?;
-            // The page may contain an empty token, and the element must occur only once.
+            // The page may already contain an empty token element. Rename that element, because the token must occur
+            // only once.
             let rows = page[..end]
                 .replace(&format!("<{TOKEN_ELEMENT}"), "<Unused")
                 .replace(&format!("</{TOKEN_ELEMENT}"), "</Unused");
@@ -106,7 +107,8 @@ impl ListRequest {
     }
 }
 
-/// The content of the last element with this name, still escaped. None if it is empty.
+/// Returns the content of the last element with this name, without unescaping it. Returns `None` if the element is
+/// missing or empty.
 fn last_text<'x>(xml: &'x str, element: &str) -> Option<&'x str> {
     let (_, rest) = xml.rsplit_once(&format!("<{element}>"))?;
     Some(rest.split_once(&format!("</{element}>"))?.0).filter(|text| !text.is_empty())

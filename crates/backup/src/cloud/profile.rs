@@ -79,7 +79,7 @@ pub(super) fn read_file(path: &Path) -> Result<Sections, String> {
 fn parse_sections(text: &str) -> Result<Sections, usize> {
     let mut all = Sections::new();
     let mut title = None;
-    // The last setting without a value, and its indent.
+    // The name and indentation of the last setting without a value, which is the parent of any nested settings.
     let mut parent: Option<(String, usize)> = None;
     for (number, whole) in (1usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
         let line = whole.trim();

@@ -27,7 +27,7 @@ pub(super) struct Clients {
     bundle: Option<PathBuf>,
     /// Created when the default client first fails to connect.
     for_bundle: OnceLock<Option<HttpClient>>,
-    /// Set while the bundle client connects successfully.
+    /// True as long as the client for the CA bundle connects successfully.
     prefers_bundle: AtomicBool,
 }
 
@@ -37,7 +37,8 @@ impl Clients {
         bundle: Option<PathBuf>,
     ) -> object_store::Result<Self> {
         let connect = |options: &ClientOptions| ReqwestConnector::default().connect(options);
-        // This fails if the system has no CAs, although a store without TLS needs none.
+        // Creating the default client fails if the system has no CA certificates, although an object store without TLS
+        // does not need any.
         let default_client = connect(options);
         Ok(Self {
             has_system_roots: default_client.is_ok(),

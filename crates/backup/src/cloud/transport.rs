@@ -1,7 +1,7 @@
 //! Sends HTTP requests for `object_store`, and retries those whose response is incomplete.
 //!
-//! That crate has a single timeout for all attempts. The timeout is short so that an outage is reported quickly, which
-//! means that one stalled request exhausts it. All backup requests are idempotent.
+//! `object_store` has a single timeout for all attempts. The timeout is short so that an outage is reported quickly,
+//! which means that one stalled request exhausts it. All backup requests are idempotent.
 
 use std::path::PathBuf;
 
@@ -20,7 +20,7 @@ use super::tls::Clients;
 use crate::error::causes;
 use crate::format::CONTENT_BYTES_MAX;
 
-/// After this many attempts, a request fails with the error of the last one.
+/// Maximum number of attempts per request. If all of them fail, the last error is returned.
 const ATTEMPTS_MAX: usize = 3;
 
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl Transport {
         let (head, body) = self.clients.execute(request).await?.into_parts();
         let length = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
         if length > CONTENT_BYTES_MAX && list.is_none() {
-            // The repository reports such an object as damaged, and does not read it.
+            // The repository reports an oversized object as damaged without reading its body.
             return Ok(Response::from_parts(head, body));
         }
         let mut chunks = body.bytes_stream();
@@ -87,7 +87,7 @@ impl Transport {
     }
 }
 
-/// `object_store` already retries requests that failed to connect.
+/// Whether the failed request may have been sent. `object_store` itself retries requests that failed to connect.
 fn was_sent(error: &HttpError) -> bool {
     !matches!(error.kind(), HttpErrorKind::Connect | HttpErrorKind::InvalidRequest)
         && !causes(error).filter_map(|cause| cause.downcast_ref()).any(reqwest::Error::is_connect)

@@ -1,8 +1,8 @@
-//! Decides when a new base is due, and stores it.
+//! Decides when a new base (a full snapshot) is due, and stores it.
 //!
-//! A base makes a member read its entire database. One is therefore taken only if it speeds up restores, if users or
-//! roles have changed, or if the last base may not lead to the current data. Passwords are available only in snapshots.
-//! Taking bases uses at most a small fraction of the time.
+//! Taking a base makes a member read its entire database. A base is therefore taken only if it speeds up restores, if
+//! users or roles have changed (passwords are available only in snapshots), or if the current data may not be
+//! restorable from the last base. Pauses between bases limit them to a small fraction of the running time.
 
 use std::time::Duration;
 
@@ -16,11 +16,12 @@ use crate::names::{Base, Millis, TimelineName};
 use crate::repository::Repository;
 use crate::snapshot::BaseWriter;
 
-/// Minimum size of changes that triggers a new base. Smaller amounts replay quickly, however small the last base is.
+/// Minimum total size of changes that triggers a new base. Fewer changes replay quickly, so they do not justify a new
+/// base even if the last base is smaller than they are.
 const CHANGED_BYTES_MIN: u64 = 16 << 20;
 /// Age at which a base is replaced, so that `prune` can remove older changes.
 const AGE_MAX: Millis = Duration::from_secs(24 * 3600).as_millis() as Millis;
-/// The pause after a base is this many times as long as the base took, and at least [`PAUSE_MIN`].
+/// The pause after storing a base is this multiple of the time that it took, and at least [`PAUSE_MIN`].
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 /// The bounds of the exponential backoff after a failure.
@@ -31,7 +32,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub(super) struct StoredBase {
     pub(super) base: Base,
-    /// Bytes in the repository.
+    /// The size of the base in the repository, in bytes.
     pub(super) bytes: u64,
     auth: Option<Auth>,
 }
@@ -45,7 +46,7 @@ pub(super) struct BaseScheduler {
     handled: Triggers,
     /// Bytes of the changes that were stored since the last base.
     pub(super) changed_bytes: u64,
-    /// The present state of users and roles.
+    /// The cluster's current auth state.
     pub(super) auth: Option<Auth>,
     /// The running task's start time, with the changed bytes and the trigger counts at that time.
     running: Option<(Instant, u64, Triggers)>,
@@ -53,12 +54,12 @@ pub(super) struct BaseScheduler {
     failures: u32,
 }
 
-/// Counts the events that require a new base. A base that started before the event is not enough.
+/// Counts the events that require a new base. A base that was started before an event does not satisfy it.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct Triggers {
-    /// Gaps, after which changes cannot be restored from an earlier base.
+    /// Number of gaps. Changes after a gap cannot be restored from an earlier base.
     gaps: u64,
-    /// Requests for a new base while the earlier one may still be usable.
+    /// Number of requests for a new base, after which the previous base may still be usable.
     requests: u64,
 }
 
@@ -70,7 +71,8 @@ impl BaseScheduler {
         Self { last, triggers: Triggers { gaps: 0, requests: 1 }, ..Self::default() }
     }
 
-    /// The revision of the last base, if there is no gap after it. Changes without such a base cannot be restored.
+    /// Returns the revision of the last base, or `None` if there is no base or a gap follows it. In those cases, new
+    /// changes cannot be restored.
     pub(super) fn revision(&self) -> Option<i64> {
         self.last
             .as_ref()
@@ -78,7 +80,7 @@ impl BaseScheduler {
             .filter(|_| self.triggers.gaps == self.handled.gaps)
     }
 
-    /// Whether a gap or a request is waiting for a new base, or a base is being stored.
+    /// Whether a base is being stored, or is due because of a gap or a request.
     pub(super) fn is_pending(&self) -> bool {
         self.triggers != self.handled || self.running.is_some()
     }
@@ -88,7 +90,7 @@ impl BaseScheduler {
         self.auth.is_some() && self.last.as_ref().is_some_and(|last| last.auth != self.auth)
     }
 
-    /// Notes that later changes cannot be restored from the last base.
+    /// Records that later changes cannot be restored from the last base.
     pub(super) fn record_gap(&mut self) {
         self.triggers.gaps += 1;
         self.not_before = None;
@@ -117,7 +119,7 @@ impl BaseScheduler {
         is_due
     }
 
-    /// Records the result of the base that [`try_start`](Self::try_start) started. None is a failure.
+    /// Records the result of the base that [`try_start`](Self::try_start) started. `None` means that it failed.
     pub(super) fn finish(&mut self, stored: Option<StoredBase>) {
         let Some((began, changed, reasons)) = self.running.take() else { return };
         let pause = match stored {
@@ -139,9 +141,9 @@ impl BaseScheduler {
     }
 }
 
-/// Stores a cluster snapshot as a base of this timeline. It uses a separate connection, so that a slow repository does
-/// not delay the watch. The revision and the snapshot come from the same member. `last_change` and `fingerprint`
-/// describe the timeline.
+/// Stores a cluster snapshot as a base of this timeline. Uses a separate connection, so that a slow repository does not
+/// delay the watch. The revision and the snapshot come from the same member. `last_change` and `fingerprint` describe
+/// the timeline.
 ///
 /// # Errors
 /// Returns the cause, together with any error from removing the parts.

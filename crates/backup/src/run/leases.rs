@@ -1,4 +1,4 @@
-//! The TTLs of leases, which a watch does not report.
+//! Looks up the TTLs of leases, which a watch does not report.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -11,9 +11,9 @@ use crate::writer::Writer;
 
 /// Maximum number of requests in flight.
 const IN_FLIGHT_MAX: usize = 64;
-/// Maximum time for which changes wait for the TTLs of their leases.
+/// Maximum time by which TTL lookups may delay the storing of changes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A client may revoke a lease and grant another one with the same id, so TTLs are forgotten after this time.
+/// How long TTLs are cached. They must expire, because a client may revoke a lease and grant another with the same ID.
 const CACHE_TTL: Duration = Duration::from_secs(30);
 
 /// Caches the granted TTLs of leases while a timeline is written.

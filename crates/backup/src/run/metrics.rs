@@ -41,7 +41,7 @@ pub(super) struct Metrics {
     pub(super) losses: Metric,
     pub(super) clock_steps: Metric,
     started: Metric,
-    /// Everything before this time is stored; 0 if this run has not stored anything.
+    /// The time up to which all changes are stored, or 0 if this process has not stored anything.
     stored_until: Metric,
     revision: Metric,
 }
@@ -57,7 +57,8 @@ impl Metrics {
 
     fn render(&self) -> String {
         let until = self.stored_until.get();
-        // After the clock was set back, the time of the backup may be in the future.
+        // Use the absolute value, because the backup's last timestamp may be in the future after the clock was set
+        // back.
         let behind =
             (now() - if until > 0 { until } else { self.started.get() }).abs() as f64 / 1000.0;
         let mut text = String::new();

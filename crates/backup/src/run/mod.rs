@@ -1,9 +1,9 @@
 //! Keeps a backup of a running cluster up to date.
 //!
 //! ```text
-//! watch ───────────────events──> ActiveTimeline ──a piece each second──> Repository
+//! watch ───────────────events──> ActiveTimeline ──one piece a second───> Repository
 //! snapshot ────────────base────────────────────────────────────────────────^
-//! members, alarms, users ──state when it has changed───────────────────────'
+//! members, alarms, users ──state object, on a change───────────────────────'
 //! ```
 //! The main loop owns the watch. Separate tasks write bases and states and merge small pieces, so that this work never
 //! delays a change. After a lost connection, the loop reconnects and resumes the watch after the last collected change.
@@ -49,17 +49,18 @@ const TICK: Duration = Duration::from_secs(1);
 /// The bounds of the exponential backoff before a reconnect.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// A watch is abandoned after this many silent ticks. etcd takes minutes to fragment a very large revision, and would
-/// start over for the next watch.
+/// A watch is abandoned after this many ticks without a response. The limit is high because etcd takes minutes to
+/// fragment a very large revision, and would start over for the next watch.
 const SILENT_TICKS_MAX: u32 = 1800;
 /// The interval for polling members, alarms, users and roles.
 const STATE_INTERVAL: Duration = Duration::from_secs(30);
-/// A cluster that was not seen for this long may have been replaced.
+/// After this long without contact, the cluster may have been replaced.
 const DISCONNECTED_MAX: Duration = Duration::from_secs(15);
-/// Number of TLS failures at startup after which the command exits. A load balancer without a backend initially looks
-/// the same.
+/// Number of TLS failures at startup after which the command exits. A single failure is not enough, because a load
+/// balancer without a backend causes the same error.
 const TLS_FAILURES_MAX: u32 = 4;
-/// Timeout for storing the last piece after a signal. Storing the note and the auth state each get the same timeout.
+/// Timeout for storing the last piece after a signal. The same timeout applies separately to storing the final note and
+/// to storing the auth state.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The source and destination of a backup.
@@ -69,7 +70,7 @@ pub struct Settings {
     /// A directory, or a URL of an object store.
     pub repository: String,
     pub encryption: Encryption,
-    /// Time between two pieces while there are changes. At least a second.
+    /// The interval between two pieces while the cluster has changes. It is at least one second.
     pub interval: Duration,
     /// Address for `/metrics`.
     pub metrics: Option<String>,
@@ -92,7 +93,8 @@ pub enum RunError {
     Runtime(io::Error),
 }
 
-/// Backs up a cluster until SIGINT or SIGTERM. SIGUSR1 asks for a base. Calls `log` with one line for each event.
+/// Backs up a cluster until SIGINT or SIGTERM. SIGUSR1 requests a new base snapshot. Calls `log` with one line for each
+/// event.
 ///
 /// # Errors
 /// [`RunError`], if another attempt would not help.
@@ -139,7 +141,7 @@ struct BackupRunner<'t> {
     interval: Duration,
     base_signal: Signal,
     clock: ClockStepDetector,
-    /// `None` until the cluster has responded once.
+    /// The timeline that is being written, or `None` until the cluster first responds.
     writing: Option<ActiveTimeline>,
     /// The last connection.
     session: Option<Session>,
@@ -150,7 +152,7 @@ struct BackupRunner<'t> {
     was_logged_out: bool,
     /// The current error from the cluster, or empty while it responds.
     cluster_error: String,
-    /// Why the repository did not store the last piece; empty if it did.
+    /// The error from storing the last piece, or empty if that piece was stored.
     storage_error: String,
 }
 
@@ -253,7 +255,8 @@ impl<'t> BackupRunner<'t> {
         }
     }
 
-    /// Writes a note of the stored revisions. A failure is only counted, because restores do not need the note.
+    /// Writes a `Stored` note, which records the range of stored revisions. A failure only increments the error metric,
+    /// because restores do not need the note.
     async fn store_end_note(&mut self) {
         let Some(writing) = &mut self.writing else { return };
         if !matches!(
@@ -328,7 +331,8 @@ impl<'t> BackupRunner<'t> {
                 Some(done) = self.tasks.next() => Event::Done(done?),
                 _ = self.base_signal.recv() => Event::BaseSignal,
             };
-            // A response may carry a timestamp from before the clock step, so request it again.
+            // After a clock step, discard the response and reconnect, because it may carry a timestamp from before the
+            // step.
             if !matches!(event, Event::Done(_) | Event::BaseSignal) && self.check_clock_step() {
                 return Ok(());
             }
@@ -380,7 +384,8 @@ impl<'t> BackupRunner<'t> {
             Event::Position(position) => {
                 self.last_contact = Some(Instant::now());
                 writing.add_position(position);
-                // Only now can a progress notification be trusted, because the watched member may lag.
+                // The watched member may lag, so a progress notification can be trusted only once the cluster's
+                // revision is known.
                 following.watch.request_progress();
             }
             Event::State(state) => writing.add_state(state).await?,
@@ -404,7 +409,8 @@ impl<'t> BackupRunner<'t> {
             self.tasks.on_clock_step(writing);
         }
         writing.load_key_hashes(&session).await?;
-        // A base may be stored before the watch has reported this gap. A full disk must not keep `prune` from starting.
+        // Missing key hashes indicate a gap. Record it now, because a base may be stored before the watch reports the
+        // gap. A failure is only counted, so that a full disk cannot prevent `prune` from starting.
         if writing.key_hashes.is_none()
             && writing.store_skipped_note(&self.repository, &began).await.is_err()
         {
@@ -435,11 +441,12 @@ impl<'t> BackupRunner<'t> {
     ) -> Result<(), RunError> {
         if let Some(writing) = &mut self.writing {
             if was_away {
-                // A fingerprint does not cover passwords and old values.
+                // Request a new base, because a fingerprint does not cover passwords or old values.
                 writing.bases.request(false);
             }
             writing.store().await?;
-            // A token can expire every few minutes, which is no reason to read all keys again.
+            // Keep the key hashes if only the token has expired. That can happen every few minutes, and does not
+            // justify reading all keys again.
             let kept = writing.key_hashes.take().filter(|_| self.was_logged_out && !was_away);
             let end = TimelineEnd {
                 revision: writing.end(),
@@ -547,7 +554,8 @@ impl WatchSession {
             let end = writing.end();
             self.positions.spawn(async move {
                 let position = session.position(floor).await?;
-                // A proxy may keep its connections while the cluster behind it is replaced.
+                // Check for a lower revision, because a proxy may keep its connections open while the cluster behind it
+                // is replaced.
                 if position.revision + 1 < end.main {
                     return Err(ClusterError::Unavailable(
                         "it has gone back to an earlier revision".to_owned(),
@@ -572,7 +580,7 @@ fn flatten_join_result<T>(
     joined: Result<Result<T, ClusterError>, tokio::task::JoinError>,
 ) -> Result<T, RunError> {
     match joined.map_err(|error| RunError::Runtime(error.into()))? {
-        // For example, a user was removed between two requests.
+        // Treat a refusal as transient. For example, a user may have been removed between two requests.
         Err(ClusterError::Refused(reason)) => Err(ClusterError::Unavailable(reason).into()),
         response => Ok(response?),
     }

@@ -45,7 +45,8 @@ impl TimelineEnd<'_> {
         if now.raft_term < self.raft_term || self.revision > Revision::start_of(now.revision + 1) {
             return Ok(Continuity::Differs);
         }
-        // Each revision takes a raft log entry, unless a restore has bumped the revision.
+        // Each revision requires at least one raft log entry. More new revisions than entries mean that a restore has
+        // bumped the revision.
         let new_revisions = (now.revision + 1).abs_diff(self.revision.main);
         if self.revision.main > 0 && new_revisions > session.raft_index().await? {
             return Ok(Continuity::Differs);
@@ -205,7 +206,8 @@ async fn try_resume(
     let until = timeline.spans().last().map_or(now.time, |span| span.until);
     let has_stepped = until > now.time + STEP_MIN;
     let mut writer = Writer::new(repository.clone(), timeline.name, start, until);
-    // An earlier writer may have been killed before it wrote a note for its last pieces.
+    // Start the next `Stored` note after the last base, because an earlier writer may have been killed before it wrote
+    // a note for its last pieces.
     writer.first = timeline.bases.last().map_or(start.main, |base| base.revision + 1);
     let last_batch = piece.as_ref().and_then(|piece| piece.batches.last());
     writer.stored_time = last_batch.map_or(0, |batch| batch.time.min(until));
@@ -230,8 +232,8 @@ async fn try_resume(
     Ok(Some(writing))
 }
 
-/// Returns the contents of the last piece, or empty contents if there is none. An encrypted piece yields only its
-/// fingerprint.
+/// Returns the contents of the timeline's last piece (its newest batch of changes), or empty contents if it has no
+/// pieces. If the piece is encrypted, only the fingerprint is returned.
 async fn last_piece(repository: &Repository, timeline: &Timeline) -> Result<PieceContent, Error> {
     let last = timeline.pieces.iter().max_by_key(|piece| (piece.end, piece.until));
     let Some(piece) = last else { return Ok(PieceContent::default()) };
@@ -244,7 +246,7 @@ async fn last_piece(repository: &Repository, timeline: &Timeline) -> Result<Piec
             .map(|fingerprint| PieceContent { fingerprint, ..PieceContent::default() }),
     };
     match content {
-        // Another writer has just merged the piece, which shows that it is still backing up the cluster.
+        // Another writer has just merged the piece, which shows that the other writer is still backing up the cluster.
         Err(Error::Missing { .. }) => Ok(PieceContent::default()),
         content => content,
     }

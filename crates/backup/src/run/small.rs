@@ -1,4 +1,4 @@
-//! Small pieces that wait to be merged.
+//! Queues small pieces (stored batches of changes) until they are merged.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ impl SmallPieces {
         let mut small = Self::default();
         let short =
             timeline.pieces.iter().filter(|piece| piece.until - piece.since < SMALL_PIECE_DURATION);
-        // Encrypted pieces could only be decrypted by the writer that created them.
+        // Skip encrypted pieces, because only the writer that created them had a key to decrypt them.
         let short = short.filter(|piece| piece.checksum.is_none());
         small.levels[0].extend(short);
         small
@@ -34,7 +34,7 @@ impl SmallPieces {
         self.levels[0].push(piece);
     }
 
-    /// The next pieces to merge, and their level.
+    /// Removes and returns the next pieces to merge, together with their level.
     pub(super) fn start_merge(&mut self) -> Option<(usize, Vec<Piece>)> {
         if self.is_merging {
             return None;

@@ -38,7 +38,7 @@ pub(super) struct Tasks {
     metrics: Arc<Metrics>,
     keep: Option<Retention>,
     running: JoinSet<TaskResult>,
-    /// None while a check runs.
+    /// When the next check is due, or `None` while a check is running.
     next_check: Option<Instant>,
     next_prune: Instant,
 }
@@ -78,7 +78,7 @@ impl Tasks {
         self.next_check = Some(Instant::now());
     }
 
-    /// Waits for the end of a task; None if there is none. Cancel safe.
+    /// Waits for a task to finish. Returns `None` if no task is running. Cancel safe.
     pub(super) async fn next(&mut self) -> Option<Result<TaskResult, RunError>> {
         Some(self.running.join_next().await?.map_err(|error| RunError::Runtime(error.into())))
     }
@@ -216,7 +216,8 @@ impl Tasks {
             Ok(stored) => {
                 let revision = stored.base.revision;
                 let bytes = stored.bytes;
-                // Only the parts of this base are checked from now on.
+                // From now on, checks read only the parts of this base, so the parts of other bases are evicted from
+                // the cache.
                 let own = parts_directory(writing.timeline, stored.base.id);
                 self.repository
                     .evict_verified(|name| !name.contains("/changes/") && !name.starts_with(&own));
@@ -264,7 +265,8 @@ async fn check_written(
         return Ok(Err(Error::Missing { name: format!("the last object of {name}/states") }));
     }
     let has_state = check_state(repository, &timeline, i64::MAX).await;
-    // A failure to store the note must not hide that a new state is needed.
+    // Store the note only if the state object is intact. Otherwise a failure to store the note would hide that a new
+    // state object is needed.
     if let (Some(note), Ok(true)) = (written.note, &has_state) {
         note.renew(repository, timeline.name, &timeline.notes).await?;
     }

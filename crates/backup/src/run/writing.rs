@@ -20,10 +20,11 @@ use crate::writer::Writer;
 
 /// Interval between empty pieces, which record that nothing has changed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// Fail over after a member reports this many times in a row that it is caught up while the cluster has later changes.
+/// Fail over to another member after the watched member reports this many times in a row that the watch is up to date,
+/// although the cluster has later changes.
 const LAGGING_MAX: u32 = 5;
-/// After compactions have interrupted this many reads of the key hashes in a row, the next watch starts without them.
-/// Otherwise a cluster that is compacted faster than it can be read would have no backup.
+/// If compactions interrupt the reading of the key hashes this many times in a row, the next watch starts without the
+/// hashes. Otherwise a cluster that is compacted faster than it can be read would have no backup.
 const OVERTAKEN_MAX: u32 = 2;
 
 /// The timeline that is being written.
@@ -34,22 +35,23 @@ pub(super) struct ActiveTimeline {
     pub(super) state: State,
     pub(super) bases: BaseScheduler,
     pub(super) small: SmallPieces,
-    /// None if the cluster has compacted the revision at which the watch begins.
+    /// The hashes of all keys, or `None` if the cluster has compacted the revision at which the watch begins.
     pub(super) key_hashes: Option<KeyHashes>,
-    /// Whether the cluster has compacted the next changes.
+    /// Whether the cluster has compacted changes that the backup has not read yet.
     pub(super) has_gap: bool,
     /// Whether the system clock stepped after the last buffered change.
     pub(super) has_clock_step: bool,
-    /// Decreases only if the cluster is restored from a snapshot.
+    /// The cluster's raft term, which decreases only if the cluster is restored from a snapshot.
     pub(super) raft_term: u64,
     /// The number of consecutive reads of the key hashes that a compaction has interrupted.
     overtaken: u32,
     leases: LeaseTtlCache,
     /// The last note written by [`store_end_note`](Self::store_end_note).
     noted: Option<Note>,
-    /// When the last piece was stored; None if the next one must not wait.
+    /// When the last piece was stored, or `None` if the next piece must be stored without delay.
     saved_at: Option<Instant>,
-    /// The cluster's last known revision, and the number of progress notifications below it since the last watch event.
+    /// The cluster's last known revision, and the number of progress notifications since the last watch event that
+    /// reported a lower revision.
     lagging: (i64, u32),
 }
 
@@ -73,7 +75,7 @@ impl ActiveTimeline {
         }
     }
 
-    /// The position after the last change that is collected or in a base.
+    /// Returns the position after the last change that is buffered, stored in a piece, or contained in a base.
     pub(super) fn end(&self) -> Revision {
         self.writer.end().max(Revision::start_of(self.bases.revision().unwrap_or_default() + 1))
     }
@@ -87,8 +89,8 @@ impl ActiveTimeline {
         })
     }
 
-    /// Writes a note of the stored revisions when writing may stop. Without it, the loss of the last pieces would go
-    /// undetected.
+    /// Writes a `Stored` note, which records the range of stored revisions. Called when writing may stop. Without this
+    /// note, the loss of the last pieces would go undetected.
     pub(super) async fn store_end_note(&mut self, repository: &Repository) -> Result<(), Error> {
         let note = self.written().and_then(|written| written.note);
         if let Some(note) = note.filter(|_| note != self.noted) {
@@ -172,7 +174,8 @@ impl ActiveTimeline {
         }
         if events.is_empty() {
             self.lagging.1 += u32::from(revision < self.lagging.0);
-            // Later revisions without events were compacted. Then the next event shows the gap.
+            // If the notification reports revisions for which no events arrived, those revisions were compacted. The
+            // time is not advanced in that case, and the next event reveals the gap.
             if revision < self.writer.end().main {
                 self.writer.advance_time(now());
             }
@@ -195,8 +198,8 @@ impl ActiveTimeline {
         self.lagging.1 >= LAGGING_MAX && self.lagging.0 >= self.writer.end().main
     }
 
-    /// Records the cluster's position. The watch is not enough, because its member may lag and it does not report
-    /// compactions.
+    /// Records the cluster's revision and compact revision. The watch cannot provide these, because its member may lag
+    /// and a watch does not report compactions.
     pub(super) fn add_position(&mut self, position: Position) {
         if position.revision >= self.writer.end().main {
             self.writer.await_revision(position.revision, position.time);

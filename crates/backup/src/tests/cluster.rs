@@ -27,7 +27,7 @@ impl Cluster {
             let mut events = Vec::new();
             for sub in 0..=main * 7 % 4 {
                 let key = Bytes::from(format!("/registry/pods/{:02}", (main * 13 + sub) % 41));
-                // Each third change deletes its key, if there is one.
+                // Every third change deletes its key, if the key exists.
                 let deletes = (main + sub) % 3 == 0 && keys.remove(&key).is_some();
                 let kind = if deletes { EventType::Delete } else { EventType::Put };
                 let mut kv = KeyValue { key, mod_revision: main, ..KeyValue::default() };

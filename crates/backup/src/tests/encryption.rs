@@ -1,4 +1,4 @@
-//! Backups that are encrypted.
+//! Tests of encrypted backups.
 
 use age::secrecy::ExposeSecret as _;
 use etched_mvcc::Revision;

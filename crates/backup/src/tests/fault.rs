@@ -18,7 +18,7 @@ pub(super) struct Killed {
     pub(super) directory: LocalFileSystem,
     /// Number of writes remaining.
     pub(super) left: AtomicUsize,
-    /// Whether the last object is stored although its writer gets an error.
+    /// Whether the failing write still stores its object, although the writer receives an error.
     pub(super) stores_last: bool,
 }
 

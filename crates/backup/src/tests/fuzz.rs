@@ -29,7 +29,8 @@ fn piece(start: i64, end: i64) -> Piece {
     }
 }
 
-/// Tests each input as it is, and with a correct checksum. Without a correct one, nothing is decompressed.
+/// Tests each input both unmodified and with a corrected checksum, because nothing is decompressed unless the checksum
+/// is correct.
 #[test]
 fn fuzzed_objects_have_the_length_that_they_name_or_are_refused() {
     let contents = [&b""[..], b"abc", &b"a value, ".repeat(50)];

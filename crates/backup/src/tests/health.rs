@@ -64,7 +64,7 @@ fn a_followed_sample_fits_the_one_that_is_read_later_and_no_other() {
 #[test]
 fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_the_right_clock() {
     let cluster = Cluster::new(80);
-    // The revisions 41 to 43 get the times of 61 to 63, or those of 21 to 23.
+    // Step the clock so that revisions 41 to 43 have the timestamps of revisions 61 to 63, or of revisions 21 to 23.
     for (step, asked) in [(20, 62), (-20, 22)] {
         let (_directory, repository) = directory();
         run(async {

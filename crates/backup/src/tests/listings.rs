@@ -29,7 +29,7 @@ use crate::{
 
 const NEXT: TimelineName = TimelineName { serial: 2, ..NAME };
 
-/// A directory whose listings never show the objects that have `hidden` in their names.
+/// A directory whose listings omit every object whose name contains `hidden`.
 #[derive(Debug)]
 struct Hiding {
     directory: LocalFileSystem,
@@ -94,7 +94,8 @@ fn at(revision: i64) -> Millis {
     time(0) + revision * 12 * 3_600_000
 }
 
-/// Two timelines, with the revisions 10 to 19 and 20 to 29. Each has two bases, and a piece for each revision.
+/// Creates two timelines, with revisions 10 to 19 and 20 to 29. Each timeline has two bases, and one piece per
+/// revision.
 async fn ten_days() -> (TempDir, Repository) {
     let (directory, repository) = directory();
     let cluster = Cluster::new(30);

@@ -18,7 +18,7 @@ use crate::{
 
 const NOTHING: Retention = Retention { hours: 0, days: 0 };
 
-/// A base at revision 20, a piece for each revision from 21 to 25, and their note.
+/// Writes a base at revision 20, one piece for each revision from 21 to 25, and a `Stored` note for these pieces.
 async fn write_noted(repository: &Repository, cluster: &Cluster) -> Writer {
     write_base(repository, cluster, 20, 10).await.unwrap();
     let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));

@@ -1,4 +1,4 @@
-//! Backups of a small cluster in real directories.
+//! Tests that back up a small cluster into real directories.
 
 mod cluster;
 mod encryption;
@@ -92,7 +92,7 @@ async fn view(repository: &Repository, revision: i64, keys: KeyRange) -> Result<
 
 async fn assert_same_keys(repository: &Repository, cluster: &Cluster, revision: i64) {
     let view = view(repository, revision, KeyRange::all()).await.unwrap();
-    // A view has all revisions since the floor of its base.
+    // A view can read every revision from the compact revision of its base onwards.
     for revision in [revision, view.base().floor.max(revision - 5)] {
         let keys: Result<Vec<_>, Error> = view.rows_at(revision).collect();
         assert_eq!(keys.unwrap(), cluster.keys(revision), "revision {revision}");

@@ -9,7 +9,7 @@ use super::{NAME, directory, objects, open, run, time, write_base, write_changes
 use crate::prune::prune_at;
 use crate::{BaseWriter, Error, Repository, Retention, TimelineName, VerifyError, Writer, verify};
 
-/// A timeline with a base at the revision `first`, and the changes up to `last`.
+/// Writes a timeline with a base at revision `first`, followed by the changes up to revision `last`.
 pub(super) async fn write_timeline(
     repository: &Repository,
     name: TimelineName,

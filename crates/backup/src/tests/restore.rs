@@ -1,4 +1,4 @@
-//! Data directories that are made from a backup.
+//! Tests of data directories that are restored from a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -33,7 +33,7 @@ fn plan(directory: &Path) -> Restore {
     }
 }
 
-/// The keys in a directory for etcd, and the TTLs of its leases.
+/// Returns the keys and the lease TTLs in an etcd data directory.
 fn contents(data_dir: &Path) -> (Vec<KeyValue>, BTreeMap<i64, i64>) {
     let file = File::open(data_dir.join("member/snap/db")).unwrap();
     let database = Database::open(file).unwrap();

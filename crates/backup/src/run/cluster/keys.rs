@@ -64,7 +64,7 @@ impl Session {
         })
     }
 
-    /// Gives all keys their new values in one transaction.
+    /// Writes the new values of all keys in one transaction.
     pub(crate) async fn apply_differences(
         &self,
         differences: &[Difference],
@@ -116,7 +116,8 @@ impl Session {
         }))
     }
 
-    /// Writes a key that is too large to share a request with a comparison. `seen` is its expected revision.
+    /// Writes a key whose value is too large to fit in one request together with a comparison. `seen` is the key's
+    /// expected mod revision.
     async fn apply_without_txn(
         &self,
         difference: &Difference,
@@ -134,7 +135,8 @@ impl Session {
             return Ok(TxnOutcome::Applied);
         };
         match client.put(put.clone()).await {
-            // The lease was originally attached by a request that did not include the value.
+            // The value and the lease do not fit in one request, so the lease was originally attached by a separate
+            // request. Do the same here.
             Err(status) if is_too_large(&status) && put.lease != 0 => {
                 let attach = pb::PutRequest {
                     key,

@@ -19,9 +19,9 @@ mod sample;
 
 pub(crate) use keys::TxnOutcome;
 
-/// etcd's response for a revision before the last compaction.
+/// etcd's error message for a read at a compacted revision.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
-/// etcd's response for a revision that it has not reached.
+/// etcd's error message for a read at a future revision.
 const FUTURE_REVISION: &str = "etcdserver: mvcc: required revision is a future revision";
 /// A placeholder key for requests that only test whether a revision is readable.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
@@ -204,8 +204,9 @@ impl Session {
         Ok(self.probe(0, false).await?.unwrap_or_default())
     }
 
-    /// Returns the current revision and compact revision. This takes one read unless the cluster was compacted beyond
-    /// `floor`. No response contains the compact revision, so it is then found by binary search.
+    /// Returns the current revision and the compact revision. This takes a single read unless the cluster was compacted
+    /// beyond `floor`. In that case the new compact revision is found by binary search, because no response contains
+    /// it.
     pub(super) async fn position(&self, mut floor: i64) -> Result<Position, ClusterError> {
         if let Some(revision) = self.probe(floor, false).await? {
             return Ok(Position { revision, floor, time: now() });
@@ -223,7 +224,7 @@ impl Session {
         Ok(Position { revision, floor, time })
     }
 
-    /// The number of entries that the cluster has committed since it was made or restored.
+    /// Returns the number of entries that the cluster has committed since it was created or restored.
     pub(super) async fn raft_index(&self) -> Result<u64, ClusterError> {
         Ok(self.channel.member_status().await?.raft_index)
     }
@@ -253,7 +254,7 @@ impl Session {
         Ok(self.channel.with_deadline(self.channel.kv().range(request)).await?.kvs.pop())
     }
 
-    /// A snapshot with everything that this member has applied.
+    /// Streams a snapshot of everything that the connected member has applied.
     pub(super) async fn snapshot(&self) -> Result<Streaming<pb::SnapshotResponse>, ClusterError> {
         Ok(self.channel.snapshot().await?)
     }
@@ -314,8 +315,9 @@ impl Session {
     /// Watches all keys from the revision `first` on.
     pub(super) async fn watch(&self, first: i64) -> Result<Watch, ClusterError> {
         // A member sends no progress notifications to a watch that starts after its last revision, so start one
-        // revision earlier. If that revision is compacted, the watch fails. In that case nothing proves that the
-        // history is the same, and older etcd releases omit deletions at the compact revision.
+        // revision earlier. If that revision is compacted, the watch fails. That failure is appropriate, because
+        // nothing then proves that the cluster has the same history as the backup, and older etcd releases omit
+        // deletions at the compact revision.
         let start_revision = first - 1;
         let responses =
             etched_client::Watch::start(&self.channel, &Bytes::new(), start_revision).await?;
@@ -330,7 +332,7 @@ pub(super) struct Watch {
     first: i64,
 }
 
-/// A response of a watch. Without events, it reports that the watch has sent all changes up to `revision`.
+/// A watch response. A response without events means that the watch has sent all changes up to `revision`.
 pub(super) struct WatchBatch {
     pub(super) events: Vec<Event>,
     /// The last change before the watch's first reported revision, if this response contained it.

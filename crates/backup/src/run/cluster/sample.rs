@@ -1,4 +1,4 @@
-//! Reads all keys of a cluster, for its fingerprint.
+//! Reads and hashes all keys of a cluster, to compute its fingerprint.
 
 use etched_client::is_too_large;
 use etched_proto::etcdserverpb as pb;
@@ -10,8 +10,8 @@ use crate::fingerprint::KeyHashes;
 
 /// Maximum number of keys in a response without values.
 const NAMES_MAX: i64 = 10_000;
-/// Maximum keys and bytes in a response with values. etcd cannot limit the size, so an oversized response is dropped
-/// and requested again in halves.
+/// Maximum number of keys and of bytes in a response with values. etcd cannot limit a response's size, so an oversized
+/// response is dropped and its keys are requested again in two halves.
 const PAGE_KEYS: usize = 256;
 const PAGE_BYTES: usize = 4 << 20;
 
@@ -33,7 +33,8 @@ impl Session {
         let mut sample = KeyHashes::default();
         let mut key = ANY_KEY;
         loop {
-            // etcd counts all keys of a range for each response. So only these few requests have an unbounded range.
+            // etcd counts all keys in the requested range for every response, so only these few keys-only requests use
+            // an unbounded range.
             let request = pb::RangeRequest {
                 key,
                 range_end: ANY_KEY,
