@@ -16,7 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 
-/// The route that issues the token, and the only one that does not require it.
+/// The route that issues the token. It is the only API route that does not require the token.
 pub(crate) const SESSION_PATH: &str = "/api/session";
 /// Host names that a local browser uses for the loopback interface. Any other name could be pointed here by an attacker
 /// (DNS rebinding).
@@ -105,7 +105,7 @@ fn is_local_origin(headers: &HeaderMap) -> bool {
         && site.is_none_or(|site| matches!(site, "same-origin" | "none"))
 }
 
-/// Refuses requests that do not come from the page, and adds the headers that protect it.
+/// Rejects requests that do not come from the console's page, and adds security headers to responses.
 pub(crate) async fn guard(
     State(access): State<Arc<SessionAuth>>,
     request: Request,

@@ -1,4 +1,4 @@
-//! Serves revisions that the cluster has compacted from its backup.
+//! Serves compacted revisions from the cluster's backup.
 //!
 //! ```text
 //! backup ──> View ──┬──> RevisionTable: all keys at one revision ──┬──> tables in temporary files ──> responses
@@ -69,12 +69,12 @@ struct RevisionTable {
     table: Table,
 }
 
-/// What the backup knows about a key in the revisions from `first` to `last`.
+/// The changes to one key that the backup has recorded for the revisions from `first` to `last`.
 pub(crate) struct KeyChanges {
     key: Bytes,
     pub(crate) first: i64,
     pub(crate) last: i64,
-    /// [`Change`]s by their revision. The first one can be older than `first`.
+    /// The [`Change`]s, keyed by revision. The earliest change can be older than `first`.
     table: Table,
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct KeyChanges {
 pub(crate) struct Change {
     #[prost(int64, tag = "1")]
     pub(crate) revision: i64,
-    /// When the backup saw the change. None if it was made before the snapshot.
+    /// When the backup received the change, or `None` if the change was made before the snapshot.
     #[prost(int64, optional, tag = "2")]
     pub(crate) time: Option<Millis>,
     /// None for a deletion.
@@ -221,7 +221,8 @@ impl RevisionTable {
         revision: i64,
     ) -> Result<Self, Error> {
         let view = View::at(backup, timeline, revision, KeyRange::all(), &temp_dir()).await?;
-        // The view could sort the keys too, but its index alone would use up the console's memory budget.
+        // Use an external sort. The view could also sort the keys, but its index alone would exhaust the console's
+        // memory budget.
         let mut sorter = Sorter::new()?;
         view.history(&mut |change| {
             let key = change.event.kv.as_ref().map(|kv| kv.key.to_vec()).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Key modifications, available only with `--write`.
 //!
-//! Each change is a transaction that succeeds only if the key is unchanged since the page displayed it. A value that is
-//! too large for a transaction is compared first and then put in a separate request.
+//! Each change is a transaction that succeeds only if the key is unchanged since the page displayed it. If a value is
+//! too large for a transaction, the comparison and the put are sent as separate requests.
 
 use bytes::Bytes;
 use etched_backup::locks::may_be_lock;
@@ -80,7 +80,7 @@ async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreErr
     })
 }
 
-/// Previews the effect of a change on the value that its transaction expects.
+/// Previews a change, by comparing the new value with the value that the page last displayed.
 ///
 /// # Errors
 /// [`StoreError::Conflict`] or [`StoreError::Exists`] if the key has a different value.
@@ -116,7 +116,7 @@ pub(crate) async fn change(store: &Store, change: &Change) -> Result<ChangeRespo
         Some(value) => Request::RequestPut(pb::PutRequest {
             key: key.clone(),
             value,
-            // A key keeps its lease; a new one has none.
+            // An existing key keeps its lease. A new key has no lease.
             ignore_lease: change.seen != 0,
             ..Default::default()
         }),
@@ -158,7 +158,7 @@ pub(crate) fn compare_mod_revision(key: &Bytes, seen: i64) -> pb::Compare {
     }
 }
 
-/// Puts a value that is too large to share a request with a comparison.
+/// Puts a value that is too large to fit in one request together with a comparison.
 ///
 /// # Errors
 /// [`StoreError::Conflict`] if the key's mod revision is not `seen`.

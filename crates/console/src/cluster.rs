@@ -1,4 +1,4 @@
-//! The members of the cluster with their metrics, and the diagnosis of the crate `etched-status`.
+//! Lists the cluster's members with their metrics, and the diagnosis from the `etched-status` crate.
 //!
 //! Scripts read this JSON too, so it keeps fields that the page does not use.
 
@@ -22,7 +22,7 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Members {
     /// Empty if no member has responded.
     cluster_id: String,
-    /// In the order of the report's rows.
+    /// The members, in the same order as the rows of the report.
     members: Vec<Member>,
     alarms: Vec<Alarm>,
     revision: Option<i64>,

@@ -11,7 +11,7 @@ use crate::view::{Extent, Format, is_secret, view};
 const CONTEXT_LINES: usize = 3;
 /// Maximum number of lines in a diff. Longer diffs are truncated.
 const LINES_MAX: usize = 5_000;
-/// The line length in bytes above which unchanged parts are elided, and the bytes of context that remain.
+/// Unchanged parts are elided from lines longer than this many bytes. `CONTEXT_BYTES` of context remain.
 const LONG_LINE_BYTES: usize = 1_000;
 const CONTEXT_BYTES: usize = 40;
 /// After this timeout, the remaining text is treated as different. Texts of 1 MiB can take longer.
@@ -63,7 +63,7 @@ pub(crate) fn difference(old: &str, new: &str) -> Difference {
 }
 
 /// Diffs two complete values in their most readable format. If that format hides the difference, as JSON does for
-/// whitespace, a more exact one is used. `None` is a missing key.
+/// whitespace, a more exact format is used. `None` stands for a missing key.
 pub(crate) fn difference_of_values(
     old: Option<&[u8]>,
     new: Option<&[u8]>,

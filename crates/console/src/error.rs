@@ -123,8 +123,8 @@ impl IntoResponse for StoreError {
     }
 }
 
-/// Whether the connection or the member was lost. Transport errors have the code Unknown. A full disk or an alarm is also
-/// transient, but the page shows it as a refusal.
+/// Whether the connection or the member was lost. Transport errors have the code `Unknown`. A full disk or an alarm is
+/// also transient, but the page reports it as a rejected request.
 pub(crate) fn is_connection_lost(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled)
         && matches!(status.clone().into(), Error::Unavailable(_))

@@ -28,7 +28,7 @@ const REVISIONS_MAX: usize = 20;
 const PROBES: i64 = 1_000;
 /// Number of revisions probed per request. etcd accepts 128 operations in a transaction.
 const PROBES_PER_TXN: usize = 100;
-/// The revision of a new store, which has no keys.
+/// The revision of a new cluster, which has no keys.
 const EMPTY_REVISION: i64 = 1;
 
 #[derive(Debug, Deserialize)]
@@ -53,12 +53,13 @@ struct Cursor {
 enum Entry {
     Put {
         revision: i64,
-        /// A revision at which this value can be read. The revision that wrote it may be compacted.
+        /// A revision at which this value can be read. It can differ from the revision that wrote the value, which may
+        /// be compacted.
         readable_at: i64,
         version: i64,
         bytes: usize,
         change: Option<Change>,
-        /// When the backup saw the change.
+        /// When the backup received the change.
         time: Option<Millis>,
     },
     Deletion {
@@ -156,7 +157,7 @@ async fn read_from_backup(
     mut at: i64,
 ) -> Result<KeyHistoryPage, BackupError> {
     let mut history = KeyHistoryPage::default();
-    // Whether the key is missing in the revision after `at`, although no deletion was found.
+    // Whether the key is absent at the revision after `at`, although no deletion was found.
     let mut is_missing = false;
     while at > EMPTY_REVISION {
         if history.entries.len() >= REVISIONS_MAX && !is_missing {
@@ -194,8 +195,8 @@ async fn read_from_backup(
     Ok(history)
 }
 
-/// Searches for the revision after `oldest` that deleted a key which is missing at `from`. Also returns whether the
-/// search skipped any later revisions.
+/// For a key that is absent at revision `from`, searches the revisions after `oldest` for its deletion. Also returns
+/// whether the search skipped any later revisions.
 async fn last_deletion(
     store: &Store,
     key: &Bytes,
@@ -227,8 +228,8 @@ async fn last_deletion(
     Ok((None, probed < from - oldest))
 }
 
-/// Returns the revisions to probe, from just before `from` down to `oldest`. For a long range, only the nearest ones
-/// and evenly spaced samples are included.
+/// Returns the revisions to probe, from just before `from` down to `oldest`. For a long range, these are only some
+/// revisions close to `from`, plus evenly spaced samples.
 fn probes(oldest: i64, from: i64) -> Vec<i64> {
     let near = (0..i64::BITS - 1).map_while(|power| from.checked_sub(1 << power));
     let far = (0..PROBES).map(|part| oldest + (from - oldest).max(PROBES) * part / PROBES);
@@ -263,8 +264,8 @@ async fn exists(store: &Store, key: &Bytes, at: &[i64]) -> Result<Vec<bool>, Sto
     Ok(response.responses.iter().map(|response| count(response) > 0).collect())
 }
 
-/// Finds the oldest revision that is not compacted by binary search, because no response contains it. If `newest` is
-/// compacted too, returns the revision after it.
+/// Finds the oldest uncompacted revision. This uses binary search, because no response contains that revision. If
+/// `newest` is compacted too, returns `newest + 1`.
 async fn oldest_revision(store: &Store, key: &Bytes, newest: i64) -> Result<i64, StoreError> {
     let mut compacted = 0;
     let mut readable = newest.saturating_add(1);

@@ -2,9 +2,10 @@
 //!
 //! ```text
 //! /a/1  /a/2 ... /a/999  /b  /c/1      with the separator "/", below "/":
-//!   └ "/a/" is a directory: the next read begins behind all its keys ──> /b is a key ──> "/c/" is a directory
+//!   └ "/a/" is a directory: the next read skips all of its keys ──> /b is a key ──> "/c/" is a directory
 //! ```
-//! So a level costs about one short read for each of its directories, however many keys they have.
+//! Listing a level therefore costs about one short read per directory, regardless of how many keys the directories
+//! contain.
 
 use std::time::{Duration, Instant};
 
@@ -21,17 +22,18 @@ use crate::store::Store;
 /// Maximum number of children per response.
 const CHILDREN_MAX: usize = 1_000;
 const SHORT_CHILDREN_MAX: usize = 128;
-/// Bounds on the keys per read. The limit shrinks where directories are large, because most keys of such a read are
-/// discarded.
+/// Bounds on the number of keys per read. The limit is reduced where directories are large, because most keys of such a
+/// read are discarded.
 const READ_KEYS_MAX: i64 = 1_000;
 const READ_KEYS_FIRST: i64 = 64;
 const READ_KEYS_MIN: i64 = 8;
 /// Maximum number of reads per response.
 const READS_MAX: usize = 200;
-/// Time limit for a response that already has several children. On each read, etcd counts all keys up to the end of the
-/// level.
+/// Time limit for building a response that already has several children. Reads can be slow, because for each read etcd
+/// counts all keys up to the end of the level.
 const PAGE_TIME: Duration = Duration::from_millis(150);
-/// Maximum number of directories that one response expands because each is the only child on its level.
+/// Maximum number of nested directories that one response expands automatically. A directory is expanded if it is the
+/// only child on its level.
 const OPENED_MAX: usize = 16;
 /// Maximum number of prefixes counted per response.
 const COUNTS_MAX: usize = 100;
@@ -107,7 +109,8 @@ pub(crate) struct Child {
 
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Page {
-    /// The chain of nested directories that were expanded as only children. `children` belongs to the last one.
+    /// The nested directories that were expanded automatically, because each was the only child on its level.
+    /// `children` belongs to the innermost directory.
     pub(crate) opened: Vec<Key>,
     pub(crate) children: Vec<Child>,
     /// Where the next page begins, if there is one.

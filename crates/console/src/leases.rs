@@ -28,7 +28,7 @@ use pb::range_request::{SortOrder, SortTarget};
 /// Maximum number of leases queried per response, and the time budget for querying them.
 const QUERIED_MAX: usize = 500;
 const TIME_BUDGET: Duration = Duration::from_secs(2);
-/// Maximum number of leases per response. Those that expire first are shown.
+/// Maximum number of leases per response. The leases that expire first are shown.
 const SHOWN_MAX: usize = 50;
 /// Maximum number of a lease's keys per response.
 const KEYS_MAX: usize = 500;
@@ -37,7 +37,8 @@ const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of locks per response, and of clients per lock.
 const LOCKS_MAX: usize = 50;
 const QUEUE_MAX: i64 = 50;
-/// A prefix with more keys is not sorted, because the server would read all of them.
+/// Maximum number of keys under a lock's prefix for which a sorted read is requested. To sort them, the server must
+/// read all of the keys.
 const SORTED_MAX: i64 = 10_000;
 /// Maximum number of bytes shown of a candidate's value.
 const VALUE_BYTES_MAX: usize = 200;
@@ -77,7 +78,7 @@ async fn time_to_live(
     Ok((seconds >= 0).then_some((Lease { id, seconds, granted_seconds }, response.keys)))
 }
 
-/// Whether a lease has not ended.
+/// Whether a lease still exists.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -131,7 +132,7 @@ pub(crate) struct LeaseKeys {
     keys: Vec<Key>,
 }
 
-/// None if there is no such lease.
+/// Returns a lease with its keys, or `None` if there is no such lease.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -159,7 +160,7 @@ pub(crate) async fn revoke(store: &Store, named: &Named) -> Result<(), StoreErro
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Wanted {
-    /// The name of a single lock. If absent, all locks are searched for.
+    /// The name of the lock to return. If absent, all locks are returned.
     name: Option<Key>,
 }
 
@@ -273,7 +274,8 @@ async fn queued_lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreEr
     }
     let mut queue = Vec::new();
     for kv in &response.kvs {
-        // Any other key under the prefix also blocks the lock, but its value is not a proclamation.
+        // Any other key under the prefix also blocks the lock, but its value is not shown, because it is not an
+        // election candidate's value.
         let shown = if is_of_client(kv) { kv.value.len().min(VALUE_BYTES_MAX) } else { 0 };
         let lease = if kv.lease == 0 { None } else { time_to_live(store, kv.lease, false).await? };
         queue.push(Waiter {

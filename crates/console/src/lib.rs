@@ -68,11 +68,11 @@ pub struct Settings {
     pub encryption: etched_backup::Encryption,
     /// Whether the page may change keys.
     pub may_write: bool,
-    /// The port on loopback; 0 is any free port.
+    /// The loopback port to listen on. 0 selects any free port.
     pub port: u16,
 }
 
-/// The reason why the console has ended.
+/// The reason why the console exited.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsoleError {
     /// The TLS files are invalid.
@@ -134,12 +134,12 @@ async fn serve(
     let store = Arc::new(store);
     let announce = Arc::new(announce);
     let shared = AppState { access, store, may_write: *may_write, announce };
-    // Without this, the end of a response can wait 40 ms for an acknowledgement.
+    // Disable Nagle's algorithm. Otherwise the end of a response can wait 40 ms for an acknowledgement.
     let listener = listener.tap_io(|socket| _ = socket.set_nodelay(true));
     axum::serve(listener, router(shared)).await.map_err(ConsoleError::Begin)
 }
 
-/// The common name in the client's certificate; empty without one.
+/// Returns the common name in the client certificate, or an empty string if there is no certificate.
 fn common_name(tls: &TlsInfo) -> String {
     let path = tls.cert_file.as_deref();
     let certificate = path.and_then(|path| CertificateDer::from_pem_file(path).ok());

@@ -42,7 +42,7 @@ struct Event {
     bytes: usize,
 }
 
-/// Starts a watch. It ends when the page closes the response stream.
+/// Starts a watch, which ends when the page closes the response stream.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -51,7 +51,8 @@ pub(crate) async fn watch(store: &Store, watched: &Watched) -> Result<Body, Stor
     let Key(prefix) = &watched.prefix;
     let (channel, watch) = store
         .read(|_| async move {
-            // A page that stops reading would block all other requests of a shared connection.
+            // Use a separate connection. On a shared connection, a page that stops reading would block all other
+            // requests.
             let channel = store.separate_channel().await;
             let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
             let watch = Watch::start(&channel, prefix, watched.revision).await?;

@@ -1,6 +1,6 @@
 //! The member metrics that `/api/members` reports.
 //!
-//! etcd has no metrics for individual clients, repairs or certificates, so those fields stay empty for etcd.
+//! etcd has no metrics for individual clients, repairs or certificates, so those fields are empty for etcd.
 
 use std::collections::BTreeMap;
 

@@ -20,7 +20,7 @@ const FIRST_KEYS: i64 = 32;
 const VALUES_MAX: i64 = 500;
 const NAMES_MAX: i64 = 10_000;
 
-/// Where a page begins, and how many keys it may have.
+/// The first key of a page, and the maximum number of keys in the page.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Cursor {
     key: Key,
@@ -30,10 +30,10 @@ pub(crate) struct Cursor {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Scan {
     pub(crate) prefix: Key,
-    /// The revision to read at. With 0, each page is read at the then current revision.
+    /// The revision to read at. With 0, each page is read at the latest revision.
     #[serde(default)]
     pub(crate) revision: i64,
-    /// None for the first page.
+    /// Where the page begins, or `None` for the first page.
     from: Option<Cursor>,
 }
 

@@ -6,7 +6,8 @@ use crate::tree::Tree;
 
 /// The placeholder for a Secret's data.
 pub(crate) const MASK: &str = "••••••";
-/// All other fields are masked, because corruption may have changed the name of `data`.
+/// The fields of a Secret that are shown. All other fields are masked, because corruption may have changed the name of
+/// `data`.
 const UNMASKED_FIELDS: [&str; 5] = ["apiVersion", "kind", "metadata", "type", "immutable"];
 
 /// Whether an API server would store a Secret under this key. The server's key prefix is configurable.
@@ -20,11 +21,11 @@ pub(crate) fn is_object(tree: &Tree<'_>) -> bool {
     (text("apiVersion"), text("kind")) == (Some("v1"), Some("Secret"))
 }
 
-/// Whether a value is a Secret, even without an API version, or a list that contains one.
+/// Whether a value is a Secret, even one without an API version, or a list that contains a Secret.
 pub(crate) fn contains_secret(tree: &Tree<'_>) -> bool {
     let has_data = tree.get("data").or(tree.get("stringData")).is_some();
     match (tree.get("kind").and_then(Tree::text), tree.get("items").unwrap_or(tree)) {
-        // A reference to a Secret has the same kind.
+        // The kind alone is not enough, because a reference to a Secret also has the kind `Secret`.
         (Some("Secret"), _) => has_data || is_object(tree),
         (Some("SecretList"), _) => true,
         (_, Tree::List(items)) => items.iter().any(contains_secret),
@@ -50,14 +51,14 @@ pub(crate) fn has_kind(value: &[u8]) -> bool {
         || has(b"List") && lines().any(is_item)
 }
 
-/// The value of a line `kind:`, without quotes and comments.
+/// Returns the value of a `kind:` line, without quotes or comments.
 fn yaml_kind(line: &[u8]) -> Option<&[u8]> {
     let rest = line.strip_prefix(b"kind")?.trim_ascii_start().strip_prefix(b":")?;
     rest.split(|byte| byte.is_ascii_whitespace() || b"\"'".contains(byte))
         .find(|word| !word.is_empty())
 }
 
-/// Hides the data of a decoded Secret. `kubectl apply` keeps a copy of it in an annotation.
+/// Masks the data of a decoded Secret, including the copy that `kubectl apply` stores in an annotation.
 pub(crate) fn mask(secret: &mut Tree<'_>) {
     if let Tree::Map(fields) = secret {
         for (_, value) in fields.iter_mut().filter(|(name, _)| !UNMASKED_FIELDS.contains(&&**name))

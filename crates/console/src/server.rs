@@ -196,7 +196,7 @@ pub(crate) fn router(shared: AppState) -> Router {
 #[derive(Deserialize)]
 struct Nothing {}
 
-/// A route that reads something from the store.
+/// Builds a route that reads from the cluster.
 fn read_route<Q, A, F>(
     handler: impl Fn(Arc<Store>, Q) -> F + Clone + Send + Sync + 'static,
 ) -> axum::routing::MethodRouter<AppState>
@@ -211,7 +211,7 @@ where
     })
 }
 
-/// A route that changes the store.
+/// Builds a route that writes to the cluster.
 fn write_route<Q, A, F>(
     change: impl Fn(Arc<Store>, Q) -> F + Clone + Send + Sync + 'static,
 ) -> axum::routing::MethodRouter<AppState>

@@ -48,7 +48,7 @@ impl Sorter {
         self.write_run()?;
         let written = self.written.finish()?;
         let mut table = TableWriter::new()?;
-        // The next row of each run, ordered by lowest key and then by newest row.
+        // A heap of the next row of each run, ordered by lowest key and then by newest row.
         let mut heads = BinaryHeap::new();
         for run in self.runs.into_iter().filter(|run| !run.is_empty()) {
             heads.push((Reverse(written.key(run.start)?), run.start, run.end));

@@ -38,7 +38,8 @@ pub(crate) struct Store {
     connection: Mutex<Connection>,
     /// Notified when the connected member hangs. Reads then fail over to the next endpoint.
     member_hangs: Notify,
-    /// The login is cached because a cluster without a quorum allows no new one.
+    /// The channel of the last login. Its token is reused, because a cluster without a quorum does not allow a new
+    /// login.
     login: std::sync::Mutex<Option<Channel>>,
     /// Held while listing the members, to detect whether the connected member hangs.
     pub(crate) member_list_lock: Arc<Mutex<()>>,
@@ -76,7 +77,7 @@ impl Store {
         self.login.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes in-flight reads abandon their member.
+    /// Makes in-flight reads stop waiting for the connected member.
     pub(crate) fn abort_reads(&self) {
         self.member_hangs.notify_waiters();
     }
@@ -195,8 +196,8 @@ impl Store {
         }
     }
 
-    /// Reads keys from the cluster, or from the backup if their revision is compacted. The cluster checks the rights of the
-    /// user in both cases.
+    /// Reads keys from the cluster, or from the backup if the requested revision is compacted. In both cases, the
+    /// cluster checks the user's permissions.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -207,10 +208,10 @@ impl Store {
         self.range_with_limit(request, usize::MAX).await
     }
 
-    /// As [`Self::range`], for a response of at most `bytes_max`.
+    /// Like [`Self::range`], but limits the response to `bytes_max` bytes.
     ///
     /// # Errors
-    /// [`StoreError::TooLarge`] for a larger one.
+    /// [`StoreError::TooLarge`] if the response is larger.
     pub(crate) async fn range_with_limit(
         &self,
         request: pb::RangeRequest,

@@ -16,7 +16,8 @@ fn looks_like_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '['])
 }
 
-/// Checks that a text is a YAML mapping or list. Any other text is YAML too, but only as one string.
+/// Checks that a text is a YAML mapping or list. Other text is rejected, although it would be valid YAML as a single
+/// string.
 fn check_yaml(text: &str) -> Result<(), String> {
     let mut has_structure = false;
     for event in Parser::new_from_str(text) {

@@ -1,10 +1,10 @@
-//! Rows in the order of their keys, in temporary files. A table needs no memory, however many rows it has.
+//! Stores rows in temporary files, sorted by key. A table's memory usage does not depend on its number of rows.
 //!
 //! ```text
 //! parts:  key 0 | row 0 | key 1 | row 1 | ...
-//! ends:   0, and then the offset behind each part
+//! ends:   0, and then the end offset of each part
 //! ```
-//! The files have no name, so nothing stays behind when the process is killed.
+//! The files are unnamed, so nothing is left behind if the process is killed.
 
 use std::fs::File;
 use std::io::{self, BufWriter, IntoInnerError, Write as _};

@@ -1,4 +1,5 @@
-//! Turns times into revisions and back. Only a backup knows when a change was made.
+//! Converts between times and revisions. This requires a backup, because the cluster does not record when a change was
+//! made.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ fn backup(store: &Store) -> Result<&Backup, StoreError> {
     store.backup.as_ref().ok_or(StoreError::BadRequest(text))
 }
 
-/// The revision that the cluster had at a time.
+/// Returns the revision that was current at a given time.
 ///
 /// # Errors
 /// [`StoreError`].
@@ -85,7 +86,7 @@ pub(crate) async fn times(
             if times.contains_key(&first) {
                 continue;
             }
-            // One piece may have several of the revisions.
+            // One piece of the backup may contain several of the requested revisions.
             let changes = |last| backup.changes(timeline, first..=last, KeyRange::all());
             let mut changes = match changes(newest) {
                 Err(Error::NoRevision(missing)) if missing <= first => continue,

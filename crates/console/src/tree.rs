@@ -86,7 +86,7 @@ impl<'a> Tree<'a> {
         Self::Literal("null".into())
     }
 
-    /// Whether Go would call the value empty.
+    /// Whether Go would treat the value as empty.
     pub(crate) fn is_zero(&self) -> bool {
         match self {
             Self::Literal(text) => matches!(&**text, "0" | "false" | "null"),

@@ -1,8 +1,9 @@
-//! Restores keys with a prefix that existed at a revision and are now missing, page by page.
+//! Restores deleted keys under a prefix, page by page. These are the keys that existed at a given revision and no
+//! longer exist.
 //!
 //! The preview and the writes compare the same two revisions, so only what the user has seen is written. Existing keys
-//! are never changed. A restored key gets its old lease. If that lease has expired, the key stays deleted, because a
-//! lock key without a lease would hold the lock forever.
+//! are never changed. A restored key is reattached to its old lease. If that lease has expired, the key stays deleted,
+//! because a lock key without a lease would hold the lock forever.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +26,7 @@ use crate::store::Store;
 /// Maximum number of puts and bytes per transaction. A larger value gets a separate transaction.
 const PUTS_MAX: usize = 100;
 const BYTES_MAX: usize = 1 << 20;
-/// Maximum number of existing key names per read.
+/// Maximum number of keys per keys-only read, when checking which keys exist.
 const NAMES_MAX: i64 = 2_000;
 
 #[derive(Debug, Deserialize)]
@@ -41,7 +42,8 @@ pub(crate) struct Undelete {
 pub(crate) struct Undeleted {
     /// The keys that would be restored, or that were restored.
     keys: Vec<Key>,
-    /// The numbers of skipped keys: those that exist, and those that were locks or whose lease has expired.
+    /// The number of keys skipped because they exist. `without_lease` counts the keys skipped because they were locks
+    /// or their lease has expired.
     existing: usize,
     without_lease: usize,
     shown: i64,
@@ -84,7 +86,7 @@ pub(crate) async fn undelete(
         if let Entry::Vacant(unknown) = leases.entry(kv.lease) {
             unknown.insert(leases::exists(store, kv.lease).await?);
         }
-        // A restored lock's former holder would not know that it holds the lock again.
+        // Do not restore locks, because the former holder would not know that it holds the lock again.
         let is_lock = may_be_lock(&kv);
         if leases[&kv.lease] && !is_lock { missing.push(kv) } else { done.without_lease += 1 }
     }
@@ -159,7 +161,7 @@ async fn create_all(
     Ok(())
 }
 
-/// Creates all of these keys, or none if one of them exists.
+/// Creates all of these keys atomically. If any of them already exists, no key is created.
 async fn create(store: &Store, kvs: &[KeyValue]) -> Result<(), StoreError> {
     let put = |kv: &KeyValue| pb::PutRequest {
         key: kv.key.clone(),

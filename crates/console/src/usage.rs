@@ -15,8 +15,8 @@ use crate::store::Store;
 const PREFIXES_MAX: usize = 100;
 /// Number of values sampled per prefix.
 const SAMPLES: i64 = 8;
-/// Maximum number of directories that are replaced by their children because they hold nearly all bytes, such as
-/// `/registry/`.
+/// Maximum number of times that a directory is broken down into its children. This happens if the directory holds
+/// nearly all of the bytes, as `/registry/` often does.
 const SPLITS_MAX: usize = 4;
 
 #[derive(Debug, Deserialize)]
@@ -28,7 +28,7 @@ pub(crate) struct Query {
 pub(crate) struct Usage {
     /// Sorted with the largest first.
     prefixes: Vec<Prefix>,
-    /// Whether there are more prefixes than were looked at.
+    /// Whether some prefixes were not examined.
     is_cut: bool,
 }
 
@@ -68,7 +68,7 @@ pub(crate) async fn usage(store: &Store, Query { separator }: Query) -> Result<U
     Ok(Usage { prefixes, is_cut })
 }
 
-/// The first children of a prefix, and whether it has more.
+/// Returns the first children of a prefix, and whether there are more children.
 async fn list(
     store: &Store,
     prefix: &Key,

@@ -1,4 +1,5 @@
-//! The cluster's users and roles. etcd shows all of them to root, and shows other users only their own.
+//! Lists the cluster's users and roles. etcd shows all of them to root. Other users see only themselves and their
+//! roles.
 
 use etched_client::Channel;
 use etched_proto::authpb::permission::Type as Access;

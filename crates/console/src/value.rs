@@ -32,7 +32,7 @@ pub(crate) struct ValueResponse {
     view: View,
 }
 
-/// The id of a key's lease as etcdctl writes it; empty without one.
+/// Formats a key's lease ID as etcdctl does. Returns an empty string if the key has no lease.
 fn lease(kv: &KeyValue) -> String {
     if kv.lease == 0 { String::new() } else { format!("{:016x}", kv.lease) }
 }
@@ -60,9 +60,9 @@ pub(crate) async fn show(
 #[derive(Debug, Deserialize)]
 pub(crate) struct Compared {
     key: Key,
-    /// The revision on the old side; None if the key was created.
+    /// The revision of the old value, or `None` if the key was created.
     from: Option<i64>,
-    /// The revision on the new side; None if the key was deleted.
+    /// The revision of the new value, or `None` if the key was deleted.
     to: Option<i64>,
     /// Whether the data of a Secret is hidden.
     #[serde(default)]

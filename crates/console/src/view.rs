@@ -18,7 +18,7 @@ const TEXT_BYTES_MAX: usize = 256 << 10;
 const JSON_ITEMS_MAX: usize = 110_000;
 /// The prefix of Kubernetes custom resources, which are stored as JSON.
 const RESOURCE: &[u8] = br#"{"apiVersion":"#;
-/// The apiserver writes this before values that it has encrypted.
+/// The prefix that the Kubernetes API server adds to values that it has encrypted.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 const GZIP: &[u8] = b"\x1f\x8b\x08";
 /// Maximum decompressed size. A larger value is shown as raw bytes.
@@ -58,7 +58,7 @@ impl Extent {
 pub(crate) struct View {
     /// A human-readable description of the value's type.
     pub(crate) content: &'static str,
-    /// The formats in which it can be shown.
+    /// The formats in which the value can be shown.
     pub(crate) formats: Vec<Format>,
     pub(crate) format: Format,
     pub(crate) text: String,
@@ -66,7 +66,7 @@ pub(crate) struct View {
     pub(crate) is_cut: bool,
     /// Whether the object has `managedFields`, which are omitted by default.
     pub(crate) has_managed: bool,
-    /// Whether `text` is exactly the value, so that it can be changed and stored.
+    /// Whether `text` is exactly the stored value, so that it can be edited and written back.
     pub(crate) is_exact: bool,
     /// The syntax of `text`, for highlighting.
     pub(crate) syntax: Option<Format>,
@@ -124,7 +124,7 @@ impl Content<'_> {
     }
 }
 
-/// Whether a value is a Secret of Kubernetes.
+/// Whether a value is a Kubernetes Secret.
 pub(crate) fn is_secret(stored: &[u8], has_secret_key: bool) -> bool {
     let inner = gunzip(stored);
     let value = inner.as_deref().unwrap_or(stored);

@@ -149,7 +149,7 @@ fn value(given: &ParsedArguments, flag: &Flag) -> String {
 
 /// Whether a flag was passed on the command line, even with an empty value.
 pub(crate) fn is_given(given: &ParsedArguments, flag: &Flag) -> bool {
-    // No argument can contain this character.
+    // Use NUL as the default value, because no argument can contain it.
     given.text(&Flag { default: "\0", ..*flag }) != "\0"
 }
 

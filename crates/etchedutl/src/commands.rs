@@ -67,7 +67,7 @@ const ROOT: Command = Command {
     ..command(TOOL, "", &[])
 };
 
-/// Runs the command of these arguments, and returns its output.
+/// Runs the command that the arguments select, and returns its output.
 ///
 /// # Errors
 /// [`Failure`].
@@ -118,7 +118,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     {
         return Err(Failure::Command { name: format!("{word:?}"), who: format!("{TOOL} {name}") });
     }
-    // etcdutl prints its usage and exits successfully, so a script would assume that a snapshot was saved.
+    // For `snapshot save`, etcdutl prints its usage and exits successfully. Fail instead, because a script would assume
+    // that a snapshot was saved.
     if command.name() == SNAPSHOT.name()
         && given.positionals.first().is_some_and(|word| word == "save")
     {
@@ -141,7 +142,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     }
 }
 
-/// Returns the command that the leading words name, the names of its parent commands, and the remaining arguments.
+/// Returns the command selected by the leading arguments, the names of its parent commands, and the remaining
+/// arguments.
 fn find(arguments: &[String]) -> Result<(&'static Command, String, Vec<String>), Failure> {
     let mut command: &Command = &ROOT;
     let mut path = String::new();
@@ -182,7 +184,7 @@ fn first_positional(arguments: &[String]) -> Option<usize> {
 
 /// Finds a subcommand by its name or an unambiguous prefix.
 fn find_subcommand(command: &'static Command, word: &str) -> Option<&'static Command> {
-    // This prefix is unambiguous in etcdutl.
+    // In etcdutl, `s` is an unambiguous prefix of `snapshot`, so it keeps that meaning here.
     let word = if command.name() == TOOL && word == "s" { SNAPSHOT.name() } else { word };
     let exact = command.subcommands.iter().find(|below| below.name() == word);
     let mut prefix_matches =
@@ -214,7 +216,7 @@ fn status(given: &ParsedArguments) -> Result<String, Failure> {
     let file = File::open(path).map_err(|error| io_failure("open", &error))?;
     let failed = |error: etched_bolt::Error| {
         let mut text = error.to_string();
-        // Opening a pipe again would block.
+        // Inspect only regular files, because reopening a pipe would block.
         if Path::new(path).is_file() && Offline::is_store(Path::new(path)).unwrap_or(false) {
             text += "\nThis is the store of an etched member, not a snapshot. Save a snapshot with \"etcdctl snapshot save \
                      FILE --endpoints=MEMBER_URL\", or check the store of a stopped member with \"etchedutl hashkv\".";

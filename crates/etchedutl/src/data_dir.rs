@@ -10,7 +10,7 @@ use etched_server::store_file;
 
 use crate::plain;
 
-/// A hint names at most this many directories.
+/// Maximum number of directories suggested in a hint.
 const NAMED_MAX: usize = 5;
 
 /// Fails with etcdutl's error message, and possibly a hint, if `data_dir` contains no database file.
@@ -28,7 +28,7 @@ pub(crate) fn with_hint(message: String, data_dir: &Path) -> String {
     }
 }
 
-/// If `data_dir` contains no database file, suggests the subdirectories or the parent that do.
+/// If `data_dir` contains no database file, suggests those of its subdirectories that contain one, or its parent.
 pub(crate) fn hint(data_dir: &Path) -> Option<String> {
     if store_file(data_dir).exists() {
         return None;

@@ -1,6 +1,6 @@
 //! Locks and defragments a database of etcd, for `hashkv` and `defrag` on files that etched has not converted.
 //!
-//! A defragmentation writes a new file and renames it, so the directory has one complete database at all times.
+//! A defragmentation writes a new file and renames it, so the directory always contains a complete database.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, BufWriter, Write};
@@ -60,8 +60,8 @@ pub(crate) fn defragment(path: &Path, timeout: Option<Duration>) -> Result<(), E
 struct LockedDatabase {
     path: PathBuf,
     file: File,
-    /// Whether this was the only open handle when the file was locked. False if the file system cannot tell; NFS and
-    /// SMB may deny a file lease for other reasons.
+    /// Whether this was the only open handle to the file when it was locked. False if the file system cannot tell,
+    /// because NFS and SMB may deny a file lease for other reasons.
     was_only_handle: bool,
 }
 
@@ -79,7 +79,7 @@ impl LockedDatabase {
 
     fn replace_with_copy(self) -> Result<(), Error> {
         let unfinished = self.path.with_file_name(UNFINISHED);
-        // An attempt that was killed leaves this file.
+        // Remove the temporary file that a killed attempt may have left behind.
         let _ = std::fs::remove_file(&unfinished);
         if let Err(error) = self.prepare_copy(&unfinished) {
             let _ = std::fs::remove_file(&unfinished);
@@ -96,8 +96,8 @@ impl LockedDatabase {
         let database = Database::open(&self.file)?;
         database.check()?;
         write_copy(&database, unfinished, &self.file.metadata()?)?;
-        // An etcd process that started during the copy has opened this file and is waiting for the lock. After a
-        // rename, it would write to the deleted file, even if the lock were held during the rename.
+        // Check whether an etcd process started during the copy, opened this file and is waiting for the lock. After a
+        // rename, that process would write to the deleted file, even if the lock were held during the rename.
         if self.was_only_handle && !is_only_handle(&self.file) {
             return Err(Error::InUse);
         }

@@ -1,4 +1,5 @@
-//! `etchedutl`: the commands of `etcdutl` for data directories of etched. They need no server.
+//! `etchedutl`: implements the commands of `etcdutl` for etched's data directories. These commands need no running
+//! server.
 //!
 //! ```text
 //! arguments ──> commands ──> status ──> output

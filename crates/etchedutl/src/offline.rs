@@ -1,4 +1,5 @@
-//! `etchedutl hashkv` and `etchedutl defrag`, for the store of a stopped etched or etcd. `hashkv` also takes a snapshot.
+//! `etchedutl hashkv` and `etchedutl defrag`, which operate on the database of a stopped etched or etcd member.
+//! `hashkv` also accepts a snapshot.
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,7 +31,7 @@ flags! {
         "Required. Data directory to defragment, which must not be in use by etched or etcd";
 }
 
-/// Hashes a store's keys. `usage` is the command's usage text.
+/// Hashes a database's keys. `usage` is the command's usage text.
 ///
 /// # Errors
 /// [`Failure`].
@@ -74,7 +75,7 @@ fn hash_of_etcd(given: &ParsedArguments, file: &Path, revision: i64) -> Result<K
     })
 }
 
-/// Returns a store's free pages to the file system.
+/// Releases a database's free pages to the file system.
 ///
 /// # Errors
 /// [`Failure`].

@@ -7,7 +7,7 @@ use etched_server::KvHash;
 use crate::usage::WRITE_OUT;
 use crate::{Failure, plain};
 
-/// Names of the formats that print something.
+/// The names of the supported output formats.
 pub(crate) const FORMATS: [&str; 4] = ["simple", "json", "fields", "table"];
 
 /// The formats of `--write-out`.
@@ -30,7 +30,7 @@ impl Format {
             "json" => Ok(Self::Json),
             "fields" => Ok(Self::Fields),
             "table" => Ok(Self::Table),
-            // etcdutl knows this format, but none of its commands supports it.
+            // etcdutl recognises this format, but none of its commands supports it.
             "protobuf" => {
                 Err(Failure::Format("protobuf not supported as output format".to_owned()))
             }

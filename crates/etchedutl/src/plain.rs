@@ -1,7 +1,8 @@
 //! Prevents text from a cluster, a backup or a data directory from controlling the terminal or forging lines.
 //!
 //! [`lines`] filters a command's whole output. A name inserted into a report also needs [`line()`], because only the
-//! call site knows that a line break is part of the name. The escapes use JSON syntax, so JSON output keeps its values.
+//! call site knows that a line break is part of the name. The escapes use JSON syntax, so escaping JSON output does not
+//! change its values.
 
 use std::fmt::Write as _;
 

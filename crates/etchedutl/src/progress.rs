@@ -1,7 +1,7 @@
 //! A progress bar on standard error, shown only on a terminal.
 //!
-//! The `indicatif` crate would replace only the formatting, because operations count their progress for all callers,
-//! not just for a bar.
+//! The `indicatif` crate is not used because it would replace only the formatting code. Operations must track their
+//! progress anyway, for callers that show no bar.
 
 use std::io::{IsTerminal as _, Write as _, stderr};
 use std::sync::Arc;

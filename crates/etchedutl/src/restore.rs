@@ -1,4 +1,4 @@
-//! `etchedutl snapshot restore`: makes a data directory from a snapshot.
+//! `etchedutl snapshot restore`: creates a data directory from a snapshot.
 
 use std::path::{Path, PathBuf};
 

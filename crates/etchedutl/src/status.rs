@@ -1,4 +1,5 @@
-//! `etchedutl status`: prints the diagnosis of a running cluster. The crate `etched-status` has the rules.
+//! `etchedutl status`: prints the diagnosis of a running cluster. The diagnostic rules are in the `etched-status`
+//! crate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,7 +83,7 @@ fn observe(given: &ParsedArguments, wait: Duration) -> Result<Report, Failure> {
     let runtime = runtime.map_err(|error| Failure::Failed(error.to_string()))?;
     let observer = Observer::new(Arc::new(client), Shell::new(&access), access.timeouts.command);
     let report = runtime.block_on(observer.wait(wait));
-    // A DNS lookup may still be blocked.
+    // Do not wait for the runtime to stop, because a DNS lookup may still be blocked.
     runtime.shutdown_background();
     Ok(report)
 }

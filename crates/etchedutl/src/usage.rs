@@ -7,7 +7,7 @@ use crate::descriptions;
 /// A command of the tool.
 #[derive(Debug)]
 pub(crate) struct Command {
-    /// Its name and arguments, such as `status <filename>`.
+    /// The command's name and arguments, such as `status <filename>`.
     pub(crate) usage_line: &'static str,
     pub(crate) about: &'static str,
     pub(crate) flags: &'static [Flag],
@@ -28,7 +28,7 @@ pub(crate) const fn command(
 /// The tool's name, printed wherever etcdutl prints its name.
 pub(crate) const TOOL: &str = "etchedutl";
 
-/// Format of the output. Every command takes it.
+/// Selects the output format. Every command accepts this flag.
 pub(crate) const WRITE_OUT: Flag = Flag {
     name: "write-out",
     short: Some('w'),
@@ -84,7 +84,7 @@ impl Command {
         format!("{description}\n\n{}\nExamples:\n{examples}", self.usage(path))
     }
 
-    /// The usage text. `path` has the names of the commands above this one, and is empty for the tool itself.
+    /// Returns the usage text. `path` holds the names of the parent commands, and is empty for the tool itself.
     pub(crate) fn usage(&self, path: &str) -> String {
         let is_tool = path.is_empty();
         let below = if is_tool { String::new() } else { format!("{path} ") };

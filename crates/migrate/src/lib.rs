@@ -1,19 +1,19 @@
 //! Copies a live etcd over its client API into a data directory for a new cluster.
 //!
 //! ```text
-//! source ──Snapshot──> file ──every bucket──> store ──┐            (all revisions that are not compacted)
+//! source ──Snapshot──> file ──every bucket──> store ──┐            (all uncompacted revisions)
 //!        ──Watch, from the next revision──> records ──> store (each change at its own revision)
-//!        ──LeaseLeases, Alarm, HashKV──> the rest; equal hash? ──> members, log, one rename: `member`
+//!        ──LeaseLeases, Alarm, HashKV──> remaining state; compare hashes ──> members, WAL, rename to `member`
 //! ```
-//! The source stays writable during the copy. The copy reconnects after a lost connection, and resumes from its store
-//! after being killed. A watch does not report every change, so the copy restarts from a new snapshot if users or roles
-//! change, if authentication is enabled, or if the source compacts revisions before they are copied.
+//! The source stays writable during the copy. The copy reconnects after a lost connection, and resumes from its partial
+//! database after being killed. A watch does not report every change, so the copy restarts from a new snapshot if users
+//! or roles change, if authentication is enabled, or if the source compacts revisions before they are copied.
 //!
 //! Invariants:
-//! - After every step, the store has complete revisions without a gap.
+//! - After every step, the database contains only complete revisions, without gaps.
 //! - The directory is renamed into place only if the hash of its keys matches the source's.
 //! - No key outlives its lease: the copy has every lease that a key is attached to at the last revision.
-//! - The copy has no other lease that had expired or been revoked at the source by that revision.
+//! - Apart from those leases, the copy has no lease that had expired or been revoked at the source by that revision.
 
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
@@ -57,8 +57,8 @@ const INTERRUPTED: i32 = 130;
 
 /// Copies a cluster. Calls `report` with one line for each step.
 ///
-/// With `follow`, the first interrupt finishes the copy, and a second one ends the process. If a copy was ended early,
-/// the same call continues it.
+/// With `follow`, the first interrupt finishes the copy, and a second interrupt terminates the process. If a copy was
+/// terminated early, repeating the call resumes it.
 ///
 /// # Errors
 /// [`CopyError`].
@@ -109,7 +109,7 @@ struct Copier<'t> {
 /// A lease ID and its granted TTL in seconds. The TTL is `None` if the lease has expired.
 type LeaseResponse = Result<(i64, Option<i64>), AttemptError>;
 
-/// The data of the source that the copy is checked against.
+/// The source's hash and alarms, which are needed to verify and finish the copy.
 struct SourceCheck {
     hash: etched_mvcc::KvHash,
     alarms: BTreeSet<Bytes>,
@@ -181,7 +181,7 @@ impl Copier<'_> {
         Ok(Copied { revision, hash, source_revision, users_changed })
     }
 
-    /// Continues from the last revision in the store until it has caught up with the source.
+    /// Resumes from the last copied revision, and copies changes until the copy has caught up with the source.
     async fn attempt(&mut self) -> Result<SourceCheck, AttemptError> {
         let (mut session, now) = self.source.open().await?;
         self.check_cluster(&now)?;
@@ -212,7 +212,7 @@ impl Copier<'_> {
         }
     }
 
-    /// Imports a snapshot. That may take minutes, so it returns a new session.
+    /// Imports a snapshot. Returns a new session, because the import may take minutes.
     async fn import_snapshot(
         &mut self,
         session: Session,
@@ -302,8 +302,8 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Fetches the source's leases. The member has applied everything that was committed before the last status
-    /// request.
+    /// Fetches the source's leases. The result reflects everything that was committed before the last status request,
+    /// because the connected member has applied at least that much.
     async fn fetch_leases(&mut self, session: &Session) -> Result<(), AttemptError> {
         self.target.retain_leases(&session.leases().await?);
         let mut in_flight = JoinSet::new();
@@ -354,14 +354,14 @@ impl Copier<'_> {
         // Fetching every TTL is slow, so do it before copying the last changes.
         self.fetch_leases(session).await?;
         self.catch_up(session, watch).await?;
-        // Only a lease list newer than the last change shows which leases remain. This call fetches only the missing
-        // TTLs.
+        // Fetch the leases again, because only a list that is newer than the last change shows which leases remain.
+        // This second call fetches only the TTLs that are still missing.
         self.fetch_leases(session).await?;
         Ok(SourceCheck { hash, alarms })
     }
 }
 
-/// Returns a flag that the first interrupt sets. The second one ends the process.
+/// Returns a flag that the first interrupt sets. A second interrupt terminates the process.
 fn catch_interrupts() -> std::io::Result<Arc<AtomicBool>> {
     let interrupted = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register_conditional_shutdown(

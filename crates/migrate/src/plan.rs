@@ -11,7 +11,7 @@ pub(super) const RESTARTS_MAX: u32 = 3;
 /// The source and the target of a copy.
 #[derive(Debug, Clone)]
 pub struct CopyPlan {
-    /// Addresses of members of the source. One is enough.
+    /// Endpoints of the source cluster. One endpoint is enough.
     pub endpoints: Vec<String>,
     /// The client certificate, key and CA for connecting to the source.
     pub tls: TlsInfo,
@@ -31,7 +31,7 @@ pub struct CopyPlan {
 pub struct Copied {
     /// Revision of the last change.
     pub revision: i64,
-    /// The hash of the keys, equal in source and copy.
+    /// The hash of the keys, which is the same in the source and in the copy.
     pub hash: etched_mvcc::KvHash,
     /// The source's revision after the copy completed, or `None` if the source did not respond.
     pub source_revision: Option<i64>,
@@ -43,7 +43,7 @@ pub struct Copied {
 /// The reason why a copy has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// An error in the data directory or its store.
+    /// An error in the data directory or its database.
     #[error(transparent)]
     Restore(#[from] RestoreError),
     /// The TLS files are invalid.
@@ -66,7 +66,7 @@ pub enum CopyError {
     /// The directory has an unfinished copy of another cluster.
     #[error("{} has an unfinished copy of cluster {found:x}, but the source is cluster {source_is:x}: remove it, or choose another data directory", dir.display())]
     OtherCluster {
-        /// The directory of that copy.
+        /// The directory that holds the unfinished copy.
         dir: std::path::PathBuf,
         /// The ID of the cluster that was being copied.
         found: u64,

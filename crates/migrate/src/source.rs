@@ -1,4 +1,4 @@
-//! The source of a copy: a connection to the client API of an etcd, and its requests.
+//! Connects to the client API of the source cluster, and sends the requests that a copy needs.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -24,11 +24,12 @@ pub(super) struct Source {
 pub(super) struct ClusterStatus {
     pub(super) cluster_id: u64,
     pub(super) revision: i64,
-    /// `None` for etcd 3.4, which has no API for it.
+    /// The auth state, or `None` for etcd 3.4, which has no API to query it.
     pub(super) auth: Option<AuthState>,
 }
 
-/// The revision of users and roles, and whether authentication is enabled. Enabling it does not change the revision.
+/// The revision of users and roles, and whether authentication is enabled. Enabling authentication does not change that
+/// revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AuthState {
     pub(super) enabled: bool,
@@ -126,7 +127,7 @@ impl Session {
         Ok(KvHash { hash: response.hash, compact_revision: response.compact_revision, revision })
     }
 
-    /// The active alarms, as rows of the store.
+    /// Returns the active alarms, encoded as database rows.
     pub(super) async fn alarms(&self) -> Result<BTreeSet<Bytes>, AttemptError> {
         let alarms = self.channel.alarms().await?;
         Ok(alarms.iter().map(|alarm| alarm.encode_to_vec().into()).collect())

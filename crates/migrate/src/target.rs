@@ -1,7 +1,7 @@
 //! The data directory that a copy creates. It is built in a staging directory until it is complete.
 //!
 //! The staging directory is named like an unfinished restore, so etched refuses to start on it. The `copyOf` row marks
-//! a store that a later copy can resume. A store without that row is replaced.
+//! a database from which a later copy can resume. A database without that row is replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -30,17 +30,17 @@ use super::source::AuthState;
 
 /// The `meta` row that holds the source's cluster ID. It is removed when the copy is complete.
 const COPY_OF: &[u8] = b"copyOf";
-/// TTL in seconds of a lease that has ended at the source, but still has keys in the copy.
+/// The TTL in seconds for a lease that has ended at the source but still has keys in the copy.
 const ENDED_LEASE_TTL: i64 = 1;
-/// Rows of the table `auth`.
+/// Keys of rows in the `auth` table.
 const AUTH_REVISION: &[u8] = b"authRevision";
 const AUTH_ENABLED: &[u8] = b"authEnabled";
-/// Row of the table `cluster`.
+/// The key of the downgrade row in the `cluster` table.
 const DOWNGRADE: &[u8] = b"downgrade";
 /// Interval between checkpoints, which bounds the changes that a killed copy loses.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The state of users and roles in a snapshot.
+/// Reads the auth state from a snapshot.
 pub(super) fn auth_of_snapshot(file: &File) -> Result<AuthState, CopyError> {
     let database = Database::open(file).map_err(ImportError::from)?;
     auth_state(|name| {
@@ -62,7 +62,7 @@ fn auth_state(
 pub(super) struct Target {
     plan: Restore,
     unfinished: Paths,
-    /// Locks the directory.
+    /// Holds the lock on the directory.
     _lock: File,
     storage: Option<Arc<Storage>>,
     last: Revision,
@@ -78,7 +78,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Locks the directory, and opens the store of an earlier copy.
+    /// Locks the directory, and opens the database of an earlier copy, if there is one.
     ///
     /// # Errors
     /// The directory contains something else, or another copy is using it.
@@ -103,14 +103,14 @@ impl Target {
         let options = Options { create: false, ..Options::default() };
         match Storage::open(&target.unfinished.store, options) {
             Ok((storage, _)) => target.attach(Arc::new(storage))?,
-            // No usable store. `begin` removes it.
+            // There is no usable database. `begin` removes whatever is left of it.
             Err(Missing { .. } | Damaged { .. } | Foreign { .. }) => {}
             Err(error) => return Err(ImportError::from(error).into()),
         }
         Ok(target)
     }
 
-    /// Resumes from this store if it is marked as a copy.
+    /// Resumes from this database if it is marked as a copy.
     fn attach(&mut self, storage: Arc<Storage>) -> Result<(), CopyError> {
         let is_copy = storage.rows(Table::Meta).map_err(ImportError::from)?;
         if !is_copy.iter().any(|(key, _)| key == COPY_OF) {
@@ -119,7 +119,8 @@ impl Target {
         let last = storage.view().last().map_err(ImportError::from)?.unwrap_or_default();
         let compact = compact_state(&storage).map_err(unstartable)?;
         let floor = compact.scheduled.max(compact.finished).unwrap_or_default();
-        // An empty store has revision 1. If the last change was compacted, the revision is that of the compaction.
+        // An empty database is at revision 1. If the last change was compacted away, the current revision is the
+        // compact revision.
         self.last = last.max(Revision::start_of(floor.max(1)));
         self.leases.clear();
         for (_, row) in storage.rows(Table::Lease).map_err(ImportError::from)? {
@@ -136,7 +137,7 @@ impl Target {
         self.storage.as_ref().map(|_| self.last.main)
     }
 
-    /// Returns the ID of the cluster that this store was copied from.
+    /// Returns the ID of the cluster that this database was copied from.
     pub(super) fn cluster(&self) -> Result<Option<u64>, CopyError> {
         Ok(self.row(Table::Meta, COPY_OF)?.and_then(number))
     }
@@ -158,7 +159,7 @@ impl Target {
         Ok(rows.find(|(key, _)| key == name).map(|(_, value)| value))
     }
 
-    /// Abandons the store. [`Self::begin`] removes it.
+    /// Abandons the database. [`Self::begin`] removes its files.
     pub(super) fn abandon(&mut self) {
         self.storage = None;
     }
@@ -206,7 +207,7 @@ impl Target {
             importer.commit(Durability::Buffered)
         })?;
         let storage = Arc::new(storage);
-        // Validate the store now, so that an error does not surface only after hours of following the source.
+        // Validate the database now, so that an error does not surface only after hours of following the source.
         LoadedStore::read(OFFLINE_LEASE_OPTIONS, &storage, indexing).map_err(unstartable)?;
         let row = Bytes::copy_from_slice(&cluster_id.to_be_bytes());
         let rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), Some(row))];
@@ -229,7 +230,7 @@ impl Target {
             if kv.lease != 0 {
                 self.seen.insert(kv.lease);
             }
-            // The store records only the key of a deletion.
+            // For a deletion, the database records only the key.
             let kv = if deleted { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
             let record = Record { tombstone: deleted, bytes: kv.encode_to_vec().into() };
             record.check(self.last).map_err(|error| AttemptError::Restart(error.to_string()))?;
@@ -265,7 +266,7 @@ impl Target {
         self.leases.retain(|id, _| self.listed.contains(id));
     }
 
-    /// Forgets the TTLs of all leases: a client may have revoked a lease and granted another one with the same id.
+    /// Discards the TTLs of all leases, because a client may have revoked a lease and granted another with the same ID.
     pub(super) fn forget_leases(&mut self) {
         self.seen.clear();
         self.leases.clear();
@@ -286,7 +287,7 @@ impl Target {
         self.leases.insert(id, ttl);
     }
 
-    /// Completes the data directory, if its keys have the same hash as those of the source.
+    /// Completes the data directory, if the hash of its keys matches the source's hash.
     pub(super) fn finish(
         mut self,
         alarms: &BTreeSet<Bytes>,
@@ -315,7 +316,8 @@ impl Target {
             let _ = RealDisk.remove_dir(&self.unfinished.wal);
         }
         let storage = self.storage.take().expect("a copy goes on from a whole snapshot");
-        // This runs after the WAL is created. Until then, rerunning the command resumes the copy.
+        // This closure removes the `copyOf` marker, and runs after the WAL is created. Until then, rerunning the
+        // command resumes the copy.
         let last = || {
             let (applied, conf_state) = restore::initial_raft_state(&members);
             let mut rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), None)];

@@ -1,11 +1,11 @@
 //! Compares the data directories of one cluster using raft's rules.
 //!
 //! Logs are ordered by the term of their last entry, and then by its index. A committed entry is present in every more
-//! up-to-date log, so the most advanced directory contains every committed entry that any directory has. Other
-//! committed entries can exist only if the voters without a directory form a majority.
+//! up-to-date log, so the most advanced directory contains every committed entry that any directory has. Further
+//! committed entries can exist only if the voters whose directories are unavailable form a majority.
 //!
 //! The data of a member with a CORRUPT alarm does not match its log, so its directory is chosen only as a last resort.
-//! The same applies to a member that a quorum has outvoted.
+//! The same applies to a member that has been outvoted, meaning that its data was found to differ from a quorum's.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub struct Comparison {
     pub best: usize,
     /// For each directory, the index up to which its entries are known to be committed.
     pub committed: Vec<u64>,
-    /// Voters without a directory.
+    /// The voters whose data directories were not provided.
     pub missing: Vec<u64>,
     /// Whether the missing voters could have committed entries that no directory contains.
     pub may_miss_writes: bool,
@@ -31,7 +31,7 @@ pub struct Comparison {
     pub notes: Vec<Note>,
 }
 
-/// A remark about a directory, which is identified by its index.
+/// A remark for the operator. Directories are identified by their index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Note {
     /// The directory has a higher revision than the most advanced one, but only because of uncommitted entries.
@@ -85,7 +85,8 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
         .rev()
         .max_by_key(|position| (!is_corrupt(*position), directories[*position].last));
     let best = best.expect("there is a directory");
-    // A skipped directory with a longer log counts as missing, because it may hold writes that no other has.
+    // A skipped directory with a longer log counts as missing, because it may hold writes that no other directory
+    // contains.
     let has_no_more = |other: &&Directory| other.last <= directories[best].last;
     let (missing, may_miss_writes) =
         missing_voters(&directories[best], directories.iter().filter(has_no_more));
@@ -103,8 +104,8 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
     Ok(Comparison { best, committed, missing, may_miss_writes, notes })
 }
 
-/// Returns whether two logs can belong to the same cluster. The ID is not enough, because a restored cluster may reuse
-/// it.
+/// Returns whether two logs can belong to the same cluster. The cluster ID is not enough, because a restored cluster
+/// may reuse it.
 fn share_history(one: &Directory, two: &Directory) -> bool {
     let common = one.committed.min(two.committed);
     if let (Some(one), Some(two)) = (one.terms.at(common), two.terms.at(common))
@@ -112,7 +113,7 @@ fn share_history(one: &Directory, two: &Directory) -> bool {
     {
         return false;
     }
-    // The more advanced log has all entries that are committed in the other one.
+    // The more advanced log must contain all entries that are committed in the less advanced log.
     let (behind, ahead) = if one.last <= two.last { (one, two) } else { (two, one) };
     if behind.committed > ahead.last.index {
         return false;
@@ -134,7 +135,8 @@ fn committed(target: &Directory, directories: &[Directory]) -> u64 {
     proven.max().unwrap_or_default().max(target.committed)
 }
 
-/// Returns the voters without a directory, and whether they could have committed entries on their own.
+/// Returns the voters whose directories were not provided, and whether those voters could have committed entries on
+/// their own.
 fn missing_voters<'d>(
     best: &Directory,
     directories: impl Iterator<Item = &'d Directory>,
@@ -259,7 +261,7 @@ mod tests {
         assert_eq!((two.missing, two.may_miss_writes), (vec![3], false));
         let cut = Directory { is_log_truncated: true, ..member(2, &[1, 1], 2) };
         assert!(compare(&[one.clone(), cut]).expect("one cluster").may_miss_writes);
-        // Of four voters, two cannot commit anything.
+        // In a cluster of four voters, the two missing voters cannot commit anything.
         let of_four = Directory { voters: vec![[1, 2, 3, 4].into()], ..one.clone() };
         let four = compare(&[of_four.clone(), member(2, &[1, 1], 2)]).expect("one cluster");
         assert!(!four.may_miss_writes);
@@ -284,7 +286,7 @@ mod tests {
     #[test]
     fn a_higher_term_does_not_win_over_entries_that_are_committed() {
         let before = member(1, &[1, 5, 5], 3);
-        // The restored cluster has run for so long that its log has no entry 3 any more.
+        // The restored cluster has run for so long that its log no longer contains entry 3.
         let after = Directory { terms: Terms::new((9, 2), &[]), ..member(2, &[2; 9], 9) };
         assert_eq!(compare(&[before, after]), Err(Incomparable::Histories(0, 1)));
     }

@@ -31,7 +31,7 @@ use crate::state_file::{Software, StateFile};
 pub struct Position {
     /// The term, which is compared first.
     pub term: u64,
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
 }
 
@@ -72,17 +72,17 @@ impl Alarm {
 pub struct Directory {
     /// Path of the directory.
     pub path: PathBuf,
-    /// The server that wrote it.
+    /// The server that wrote the directory.
     pub software: Software,
-    /// Whether the log was read. Without it, the ids of the member and of the cluster are not known.
+    /// Whether the WAL was read. Without the WAL, the member ID and the cluster ID are unknown.
     pub has_log: bool,
-    /// Id of its member.
+    /// The ID of the member that owns the directory.
     pub member_id: u64,
     /// The member's role.
     pub standing: MemberRole,
-    /// Id of the cluster.
+    /// The cluster ID.
     pub cluster_id: u64,
-    /// Names of the members at the end of the log, by their ids.
+    /// The members' names at the end of the log, keyed by member ID.
     pub names: BTreeMap<u64, String>,
     /// The newest term that the member has seen.
     pub term: u64,
@@ -90,7 +90,8 @@ pub struct Directory {
     pub last: Position,
     /// Index up to which this directory alone proves that entries are committed.
     pub committed: u64,
-    /// The log ends before entries that were committed: the rest is lost, or in another directory.
+    /// Whether the log ends before entries that are known to be committed. The remaining entries are lost, or are in
+    /// another directory.
     pub is_log_truncated: bool,
     /// Whether the member has recorded that its data differs from a quorum's.
     pub is_outvoted: bool,
@@ -102,17 +103,17 @@ pub struct Directory {
     pub revision: i64,
     /// Last modification time of the WAL files. For a copied directory, this may be the time of the copy.
     pub modified_at: Option<SystemTime>,
-    /// Index and revision of the store, without the later entries of the log.
+    /// The applied index and the revision of the database, before the later log entries are replayed.
     pub(crate) store: (u64, i64),
     pub(crate) terms: Terms,
     /// See [`Replayed::voters`].
     pub(crate) voters: Vec<BTreeSet<u64>>,
-    /// A hash of the first change of each revision that is in the WAL but not in the store.
+    /// A hash of the first change of each revision that is in the WAL but not in the database.
     pub(crate) changes: HashMap<i64, u64>,
 }
 
 impl Directory {
-    /// Reads a data directory, and changes nothing in it.
+    /// Reads a data directory without modifying it.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -120,7 +121,7 @@ impl Directory {
         Ok(OpenDirectory::open(path, true)?.describe(path, true))
     }
 
-    /// Like `read`, for a directory whose WAL is lost. The store may be a few minutes out of date.
+    /// Like `read`, for a directory whose WAL is lost. The database may be a few minutes out of date.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -130,14 +131,14 @@ impl Directory {
 
     /// Returns a revision up to which all changes are committed, even if the last `uncertain_entries` entries are not.
     pub fn committed_revision(&self, uncertain_entries: u64) -> i64 {
-        // The store has only committed entries. No entry raises the revision by more than one.
+        // The database contains only committed entries, and no entry raises the revision by more than one.
         self.revision.saturating_sub_unsigned(uncertain_entries).max(self.store.1)
     }
 
-    /// Returns whether this is the first change of `revision` in the WAL. The store is not searched.
+    /// Returns whether the given change is the first change of `revision` in the WAL. The database is not searched.
     pub fn has_changed(&self, revision: i64, is_deletion: bool, kv: &KeyValue) -> bool {
         let kv = match is_deletion {
-            // The store records only the key of a deletion.
+            // For a deletion, the database records only the key.
             true => KeyValue { key: kv.key.clone(), ..KeyValue::default() },
             false => kv.clone(),
         };
@@ -279,7 +280,7 @@ fn check_is_data_dir(path: &Path, paths: &Paths) -> Result<(), ReadError> {
     }
 }
 
-/// The state at the end of the log, as the contents of a new store.
+/// The state at the end of the log, used as the contents of a new database.
 struct Contents<'o> {
     file: &'o StateFile,
     changes: &'o Commit,
@@ -288,7 +289,7 @@ struct Contents<'o> {
 }
 
 impl RestoreSource for Contents<'_> {
-    /// The directory was checked when it was opened.
+    /// Does nothing, because the directory was checked when it was opened.
     fn check(&self) -> Result<(), RestoreError> {
         Ok(())
     }
@@ -308,7 +309,7 @@ impl RestoreSource for Contents<'_> {
         for (table, key, value) in &self.changes.rows {
             match value {
                 Some(value) => importer.pair(table.name(), key, value.clone())?,
-                // The new cluster has other members.
+                // Skip deletions from the membership tables, because the new cluster has different members.
                 None if matches!(table, Table::Members | Table::MembersRemoved) => {}
                 None => importer.commit.rows.push((*table, key.clone(), None)),
             }
@@ -321,8 +322,9 @@ impl RestoreSource for Contents<'_> {
     }
 }
 
-/// Creates the data directory of `plan` from the state at the end of the log of directory `best`, and returns its
-/// revision. [`Restore::snapshot`] is not used. Periodically calls `progress` with the bytes read and the total.
+/// Creates the data directory described by `plan`, using the state that directory `best` reaches after replaying its
+/// whole log. Returns the revision of that state. [`Restore::snapshot`] is not used. Periodically calls `progress` with
+/// the bytes read and the total.
 ///
 /// # Errors
 /// [`RecoverError`]. At most an empty directory is left behind.

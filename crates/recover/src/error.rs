@@ -30,36 +30,36 @@ pub enum ReadError {
     NoData,
     /// The database file has never been checkpointed, and the WAL was not read.
     #[error(
-        "its store is still empty: all data that its member had is only in the write-ahead log, member/wal"
+        "its database is still empty: all data that its member had is only in the write-ahead log, member/wal"
     )]
     OnlyInLog,
     /// The database was written by an unsupported etcd release.
     #[error("its database was not written by etcd 3.5 to 3.8 or by etched")]
     Version,
-    /// A snapshot of the leader replaced the log, and the store is missing or older.
+    /// A snapshot from the leader replaced the log, but the database is missing or older than that snapshot.
     #[error(
         "its database ends at index {store}, but its WAL begins at {mark}: the database was replaced by an older one"
     )]
     StoreBehindLog {
-        /// Index of the store.
+        /// The database's applied index.
         store: u64,
         /// Index before the first entry of the log.
         mark: u64,
     },
-    /// Store and log do not belong together.
+    /// The database and the WAL do not belong together.
     #[error(
         "its WAL has no entry {index} of term {term}, where its database ends: they do not belong together"
     )]
     OtherLog {
-        /// Index of the store.
+        /// The database's applied index.
         index: u64,
-        /// Term of the store.
+        /// The term of the database's last applied entry.
         term: u64,
     },
     /// The WAL metadata cannot be decoded.
     #[error("its write-ahead log does not name its member")]
     Metadata,
-    /// The database of etcd is damaged.
+    /// etcd's database is damaged.
     #[error("member/snap/db: {0}")]
     Database(#[from] etched_bolt::Error),
     /// An error in etched's database file.
@@ -112,7 +112,7 @@ pub(crate) fn io_error(
 /// The reason why the new data directory could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// The directory cannot be read again.
+    /// The directory could not be read a second time, after the comparison.
     #[error(transparent)]
     Directory(#[from] ReadError),
     /// The directory changed after the comparison, for example because a server ran on it.

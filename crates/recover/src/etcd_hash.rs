@@ -1,4 +1,4 @@
-//! Computes HashKV from a snapshot or a database of etcd. Only the key index is held in memory.
+//! Computes HashKV from an etcd snapshot or database. Only the key index is held in memory.
 
 use std::path::Path;
 
@@ -9,10 +9,10 @@ use etched_storage::Table;
 use crate::error::ReadError;
 use crate::state_file::{EtcdDatabase, StateFile};
 
-/// The hash of the keys at `revision`, where 0 is the last one. The file does not change.
+/// Returns the hash of the keys at `revision`, where 0 means the latest revision. Does not modify the file.
 ///
 /// # Errors
-/// The file cannot be read, or it does not have that revision.
+/// Fails if the file cannot be read or does not contain that revision.
 pub fn hash_etcd_database(path: &Path, revision: i64) -> Result<KvHash, ReadError> {
     let file = StateFile::Etcd(EtcdDatabase::open(path)?);
     // The hash depends only on the keys and the compaction state, so any cluster version is accepted.

@@ -1,4 +1,4 @@
-//! Reads a directory's WAL: the member and cluster IDs, and the entries not yet applied to the store.
+//! Reads a directory's WAL: the member and cluster IDs, and the entries not yet applied to the database.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -17,18 +17,19 @@ pub(crate) struct Log {
     pub(crate) cluster_id: u64,
     pub(crate) hard_state: HardState,
     pub(crate) terms: Terms,
-    /// The entries after the index of the store.
+    /// The entries after the database's applied index.
     pub(crate) unapplied: Vec<Entry>,
-    /// The log ends before entries that were committed. The rest is lost, or in another directory.
+    /// Whether the log ends before entries that are known to be committed. The remaining entries are lost, or are in
+    /// another directory.
     pub(crate) is_truncated: bool,
     /// The corruption that ends the readable part of the WAL, if any.
     pub(crate) damage: Option<LogError>,
-    /// The time of the last write to the log, from its files.
+    /// The last modification time of the WAL files.
     pub(crate) modified_at: Option<SystemTime>,
 }
 
 impl Log {
-    /// Returns a placeholder for a lost WAL. `applied` is the store's position.
+    /// Returns a placeholder for a lost WAL. `applied` is the database's applied index and term.
     pub(crate) fn lost(applied: Applied) -> Self {
         Self {
             member_id: 0,
@@ -42,7 +43,8 @@ impl Log {
         }
     }
 
-    /// Reads the WAL from one of `marks` to its end or to the first corruption. `applied` is the store's position.
+    /// Reads the WAL from one of `marks` to its end or to the first corruption. `applied` is the database's applied
+    /// index and term.
     pub(crate) fn read(
         dir: &Path,
         marks: Vec<SnapshotMark>,
@@ -58,7 +60,7 @@ impl Log {
         let mut terms = Terms::new((mark.index, mark.term), &contents.entries);
         let has_lost_end = damage.is_some() || terms.last < hard_state.commit.max(applied.index);
         if terms.last < applied.index {
-            // The store is nevertheless complete up to its applied index.
+            // The database is nevertheless complete up to its applied index.
             terms = Terms::new((applied.index, applied.term), &[]);
         }
         if terms.at(applied.index) != Some(applied.term) {
@@ -113,7 +115,7 @@ impl Terms {
         Self { begins, last: entries.last().map_or(first.0, |entry| entry.index) }
     }
 
-    /// The term at an index; None if the log does not have it.
+    /// Returns the term of the entry at `index`, or `None` if the log does not contain that entry.
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
         let found = self.begins.iter().rev().find(|(first, _)| *first <= index);
         found.filter(|_| index <= self.last).map(|(_, term)| *term)

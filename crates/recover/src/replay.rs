@@ -21,7 +21,7 @@ use prost::Message as _;
 
 use crate::state_file::StateFile;
 
-/// The default timing settings. A data directory does not record the ones its server used.
+/// The default timing settings. A data directory does not record the settings that its server used.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -32,12 +32,12 @@ pub(crate) struct Replayed {
     /// The store revision after replay.
     pub(crate) revision: i64,
     pub(crate) cluster: Cluster,
-    /// The final voter set. If the last membership changes may be uncommitted, this also holds the set before each of
-    /// them, because the old voters may have carried on.
+    /// The final voter set. If the last membership changes may be uncommitted, this also holds the voter set before
+    /// each of those changes, because the old voters may have continued to commit entries.
     pub(crate) voters: Vec<BTreeSet<u64>>,
     /// The alarms that are active after replay, each with its row key.
     pub(crate) alarms: Vec<(Bytes, AlarmMember)>,
-    /// The effect of the entries on the store.
+    /// The changes that the entries make to the database.
     pub(crate) changes: Commit,
 }
 

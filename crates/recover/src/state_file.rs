@@ -1,4 +1,4 @@
-//! Reads a member's state from `member/snap/db`, which is either an etcd database or an etched store.
+//! Reads a member's state from `member/snap/db`, which is either an etcd database or an etched database.
 
 use std::ops::ControlFlow;
 use std::path::Path;

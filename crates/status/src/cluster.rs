@@ -13,7 +13,7 @@ use crate::scrape::{Sample, Scrape};
 use crate::shell::Shell;
 use crate::text::printable;
 
-/// Maximum number of members observed. The report mentions any that are omitted.
+/// Maximum number of members observed. The report says if any members are omitted.
 pub(crate) const MEMBERS_MAX: usize = 64;
 
 /// The result of one observation.
@@ -33,14 +33,14 @@ pub struct Cluster {
 #[derive(Debug)]
 pub struct Member {
     pub listed: pb::Member,
-    /// The probe that reached this member. Has default values if none of its URLs was probed.
+    /// The probe that reached this member, or a default probe if none of the member's URLs was probed.
     pub(crate) probe: Probe,
-    /// Whether another server responds at its client URL.
+    /// Whether another server responds at this member's client URL.
     pub(crate) is_displaced: bool,
 }
 
-/// Returns the member list of the member with the highest applied index, within the cluster of the first endpoint that
-/// returned a list.
+/// Returns the member list from the member with the highest applied index, preferring members whose linearizable reads
+/// succeed. Only members in the same cluster as the first endpoint that returned a list are considered.
 pub(crate) fn newest_list(probes: &[Probe]) -> Option<&pb::MemberListResponse> {
     let listing = || probes.iter().filter(|probe| probe.list.is_some() && !probe.is_proxy());
     let cluster_id = |probe: &Probe| probe.header().map(|header| header.cluster_id);
@@ -75,7 +75,8 @@ impl Member {
         let rank = |it: &&Probe| {
             (it.responds(), !it.is_proxy(), it.status.is_some(), !it.is_balanced, it.is_given)
         };
-        // A separate HTTP port does not show what clients see, so use it only if the member has no other known URL.
+        // A separate HTTP-only port does not show how the member appears to gRPC clients, so use that port only if the
+        // member has no other known URL.
         let at_url = probes.iter().find(|probe| member.has_url(&probe.url));
         let is_for_clients = |it: &&Probe| {
             it.responds() || it.header().is_some() || at_url.is_none() || member.has_url(&it.url)
@@ -87,7 +88,8 @@ impl Member {
             let failure = Some(Failure::Other("another server responds there".to_owned()));
             probe = Probe { url: probe.url, failure, ..Probe::default() };
         } else if probe.serves_metrics() && member.has_url(&probe.url) {
-            // A member that cannot join closes its gRPC connections, and still serves HTTP/1.
+            // A member that cannot join its cluster closes gRPC connections but still serves HTTP/1, so it does not
+            // count as unreachable.
             probe.failure.take_if(|failure| *failure != Failure::Refused);
         } else if probe.scrape().is_none()
             && let Some(http) = probes.iter().filter(is_own).find(|it| it.serves_metrics())
@@ -204,7 +206,7 @@ impl Cluster {
             .filter(move |probe| probe.is_given && !probe.responds() && !is_known(probe))
     }
 
-    /// Returns the other members whose metrics are available to report on this member.
+    /// Returns the members other than `id` whose metrics are available. These metrics can report on member `id`.
     pub(crate) fn witnesses(&self, id: u64) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(move |other| other.id() != id && other.scrape().is_some())
     }
@@ -214,7 +216,8 @@ impl Cluster {
         self.witnesses(id).find_map(|other| other.probe.about(name, label, id))
     }
 
-    /// Returns why `at` receives no raft messages from member `id`. Only the leader's links always carry traffic.
+    /// Returns the reason why member `at` receives no raft messages from member `id`. Only links to and from the leader
+    /// always carry traffic.
     pub(crate) fn link_fault(&self, at: &Member, id: u64) -> Option<LinkFault> {
         at.scrape()?;
         let probe = &at.probe;

@@ -1,4 +1,4 @@
-//! Findings say only what was observed, and their commands reach only the observed cluster.
+//! Tests that findings state only what was observed, and that suggested commands reach only the observed cluster.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ fn refused(id: u64) -> Probe {
     Probe { url: format!("http://m{id}:1"), failure: Some(Failure::Refused), ..Probe::default() }
 }
 
-/// A member of etcd, which has none of etched's metrics.
+/// Returns the probe of an etcd member, which exports none of etched's metrics.
 fn etcd(id: u64, version: &str, metrics: &str) -> Probe {
     let mut probe = serving(id, metrics);
     for scrape in probe.scrapes.iter_mut().flatten() {

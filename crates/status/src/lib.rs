@@ -8,7 +8,7 @@
 //! - An observation stops at its deadline and uses the responses received so far. Missing data never counts as healthy.
 //! - A rule uses the present value of a gauge, or the growth of a counter during the observation. A finding therefore
 //!   disappears when its cause does.
-//! - A finding names a cause only if it was observed. Otherwise it says what was seen, and what to check.
+//! - A finding states a cause only if that cause was observed. Otherwise it describes the symptom and what to check.
 //! - Report text contains no control characters. Suggested commands include no data from the cluster except numbers,
 //!   validated host names and quoted URLs, and they either reach that cluster or fail.
 

@@ -24,18 +24,19 @@ use crate::text::printable;
 /// How long a cluster is observed if it shows any sign of a fault.
 const WINDOW: Duration = Duration::from_millis(3500);
 const TICK: Duration = Duration::from_millis(50);
-/// Time that each prober waits for the previous one to log in before trying itself.
+/// How long each prober waits for the previous prober to log in before it tries to log in itself.
 const LOGIN_STAGGER: Duration = Duration::from_millis(400);
 /// If no endpoint has returned a member list by this time, the members from the previous observation are probed.
 const LIST_WAIT: Duration = Duration::from_millis(500);
-/// Maximum number of URLs probed. Members beyond the limit count as unseen.
+/// Maximum number of URLs probed. Members beyond this limit are reported as not observed.
 const PROBERS_MAX: usize = 64;
 
 /// Caches the login and the member list between observations, because a cluster without a quorum may provide neither.
 pub struct Observer {
     client: Arc<Client>,
     shell: Shell,
-    /// The timeout for first responses, if it is longer than the observation window.
+    /// How long to wait for an endpoint's first responses. It has an effect only if it is longer than the observation
+    /// window.
     patience: Duration,
     login: watch::Sender<Option<Channel>>,
     list: Mutex<Option<pb::MemberListResponse>>,
@@ -96,7 +97,7 @@ impl Observer {
 
     fn remember(&self, cluster: &Cluster, list: Option<pb::MemberListResponse>) {
         *self.list.lock() = list;
-        // A member forgets its tokens when it restarts.
+        // A member discards its tokens when it restarts, so the cached login may have become invalid.
         if cluster.probes.iter().any(|probe| probe.login_error.is_some())
             && cluster.probes.iter().any(|probe| probe.is_given && probe.reads.succeed())
         {

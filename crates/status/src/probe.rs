@@ -1,5 +1,5 @@
-//! The data collected from one endpoint during an observation. Each value comes from its status, falling back to its
-//! metrics, which require no login.
+//! The data collected from one endpoint during an observation. Each value comes from the endpoint's `Status` response
+//! or, failing that, from its metrics, which require no login.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,9 +51,10 @@ impl Calls {
         !self.times.is_empty() && !self.fail()
     }
 
-    /// Returns the calls that took `margin` longer than network latency to the member explains.
+    /// Returns the durations of the calls that took at least `margin` longer than the network latency to the member can
+    /// explain.
     pub(crate) fn pauses(&self, margin: Duration) -> Vec<Duration> {
-        /// Two round trips between continents.
+        /// The largest latency that network distance can explain: two round trips between continents.
         const DISTANCE_MAX: Duration = Duration::from_millis(600);
         let quickest = self.times.iter().copied().fold(DISTANCE_MAX, Duration::min);
         let all = self.times.iter().copied().chain([self.pending()]);
@@ -61,8 +62,8 @@ impl Calls {
     }
 }
 
-/// The members that all recent linearizable reads listed. This membership held from the end of the first of these reads
-/// to the start of the last.
+/// The set of members that all recent linearizable member list calls returned. This membership was in effect from the
+/// end of the first of these calls to the start of the last.
 #[derive(Debug, Clone)]
 pub(crate) struct Membership {
     ids: BTreeSet<u64>,
@@ -77,7 +78,8 @@ pub(crate) struct Probe {
     pub(crate) is_given: bool,
     /// How long the endpoint has been probed, excluding delays of this process.
     pub(crate) age: Duration,
-    /// How long this process was delayed while probing. Such delays pause calls regardless of the member's health.
+    /// How long this process itself was delayed while probing. Such delays make calls look slow regardless of the
+    /// member's health.
     pub(crate) own_delay: Duration,
     pub(crate) is_connected: bool,
     /// Whether gRPC has responded on the current connection, even with an error.
@@ -95,12 +97,14 @@ pub(crate) struct Probe {
     /// The first and the latest scrape, both from the same member.
     pub(crate) scrapes: Option<[Arc<Scrape>; 2]>,
     pub(crate) scrape_error: Option<String>,
-    /// Whether the latest metrics request was rejected. One that timed out or found no listener may indicate a fault.
+    /// Whether the endpoint rejected the latest metrics request. A timeout or a refused connection does not count as a
+    /// rejection, because it may indicate a fault.
     pub(crate) rejects_scrapes: bool,
-    /// How long a WAL write had been pending at the latest status. etched reports this only for a long write.
+    /// How long a WAL write had been pending at the time of the latest `Status` call. etched reports this only for a
+    /// slow write.
     pub(crate) write_pending: Duration,
     pub(crate) clock: Option<ClockOffset>,
-    /// Whether several members have responded at this endpoint.
+    /// Whether several members have responded at this endpoint, as happens behind a load balancer.
     pub(crate) is_balanced: bool,
 }
 
@@ -162,7 +166,8 @@ impl Probe {
         sample.map(|it| (it.label("state"), it.label("reason"))).unwrap_or_default()
     }
 
-    /// Whether waiting longer may yield a first status, a first read or a second scrape.
+    /// Whether the probe is still waiting for its first status, its first linearizable read or its second metrics
+    /// scrape.
     pub(crate) fn is_incomplete(&self) -> bool {
         let awaits_read = self.reads.times.is_empty()
             && self.reads.pending_since.is_some()
@@ -195,7 +200,7 @@ impl Probe {
         self.scrape()?.value(name)
     }
 
-    /// Returns the lower of the metric's values in the two scrapes, or 0.
+    /// Returns the lower of the metric's values in the two scrapes, or 0 if the metric is missing.
     pub(crate) fn lasting(&self, name: &str) -> f64 {
         let values = self.scrapes.iter().flatten().map(|scrape| scrape.value(name).unwrap_or(0.0));
         values.reduce(f64::min).unwrap_or(0.0)
@@ -237,7 +242,7 @@ impl Probe {
         told.or_else(|| Some(self.value("etcd_server_proposals_applied_total")? as u64))
     }
 
-    /// Whether proposals were pending at both scrapes, and none was applied in between.
+    /// Whether proposals were pending at both scrapes, and no proposal was applied in between.
     pub(crate) fn has_stuck_proposals(&self) -> bool {
         self.lasting("etcd_server_proposals_pending") > 0.0
             && self.growth("etcd_server_proposals_applied_total", ALL) == 0.0

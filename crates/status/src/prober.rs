@@ -21,8 +21,8 @@ use crate::probe::{Calls, Failure, Probe};
 use crate::scrape::{ClockOffset, Scrape};
 use crate::text::printable;
 
-/// The intervals between calls, used in rotation. They vary because a throttled process would delay evenly spaced calls
-/// equally, which looks like network latency.
+/// The intervals between calls, used in rotation. They vary because a CPU-throttled server would delay evenly spaced
+/// calls by equal amounts, which would look like network latency.
 const CALL_INTERVALS_MILLIS: [u64; 6] = [10, 10, 110, 10, 10, 40];
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(850);
 const RETRY_INTERVAL: Duration = Duration::from_millis(400);
@@ -95,7 +95,7 @@ impl Prober {
                     self.client.diagnose_tls(&self.endpoint, &reason).await
             {
                 let failure = Failure::Tls(format!("{}; {hint}", printable(&reason)));
-                // Each further attempt would add a warning to the member's log.
+                // Do not retry, because each further attempt would add a warning to the member's log.
                 return self.update(|probe| probe.failure = Some(failure));
             }
             sleep(RETRY_INTERVAL).await;
@@ -150,7 +150,7 @@ impl Prober {
         Ok(())
     }
 
-    /// Returns only after a successful login.
+    /// Logs in after `delay`. The future completes only if the login succeeds.
     async fn log_in(&self, mut channel: Channel, delay: Option<Duration>) -> Channel {
         if let Some(delay) = delay {
             sleep(delay).await;
@@ -212,7 +212,8 @@ impl Prober {
             }
             Ok::<_, Error>(())
         };
-        // A learner rejects both kinds of `MemberList`. The `Status` calls detect a lost connection.
+        // A learner rejects both serializable and linearizable `MemberList` calls. Errors can be ignored here, because
+        // the `Status` calls detect a lost connection.
         if list(false).await.is_ok() {
             while !self.update(|probe| probe.is_proxy()) {
                 let _ = self.timed(|probe| &mut probe.reads, list(true)).await;

@@ -14,7 +14,7 @@ pub struct Report {
     pub can_lose: Option<usize>,
     /// Whether the cluster accepts writes, and all members are serving, connected and caught up.
     pub is_settled: bool,
-    /// In the order of [`Cluster::members`](crate::Cluster::members).
+    /// One row per member, in the order of [`Cluster::members`](crate::Cluster::members).
     pub members: Vec<Row>,
     /// Sorted with the most severe first.
     pub findings: Vec<Finding>,

@@ -1,4 +1,5 @@
-//! Reads the text format of Prometheus. The labels that are used here have no commas or quotes in their values.
+//! Parses the Prometheus text format. The parser assumes that label values contain no commas or quotes, which holds for
+//! all labels used here.
 
 use std::time::Instant;
 
@@ -11,7 +12,7 @@ const SAMPLES_MAX: usize = 50_000;
 /// The only status code whose count is read.
 pub(crate) const REFUSED_FOR_A_LIMIT: &str = "ResourceExhausted";
 
-/// The bounds, in seconds, of how far a member's clock is ahead of this machine's.
+/// Lower and upper bounds, in seconds, on how far a member's clock is ahead of the local clock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClockOffset {
     pub(crate) min: f64,
@@ -19,8 +20,8 @@ pub(crate) struct ClockOffset {
 }
 
 impl ClockOffset {
-    /// `date` is a response's `Date` header. It was generated between `sent` and `received`, and is rounded down to a
-    /// second.
+    /// Derives the bounds from `date`, a response's `Date` header. The header was generated between `sent` and
+    /// `received`, and is rounded down to a whole second.
     pub(crate) fn from_date(date: &str, sent: Timestamp, received: Timestamp) -> Option<Self> {
         let date = DateTimeParser::new().parse_timestamp(date).ok()?;
         let since = |time| date.duration_since(time).as_secs_f64();

@@ -6,7 +6,7 @@ use std::path::{Path, absolute};
 
 use etched_client::{ClientConfig, Timeouts};
 
-/// The connection options of an observation, without its endpoints and its password.
+/// The connection options of an observation, excluding the endpoints and the password.
 #[derive(Debug, Clone, Default)]
 pub struct Shell {
     /// Variable assignments, each preceded by a space.

@@ -17,7 +17,7 @@ pub(crate) enum State<'c> {
     /// The member's client port accepts connections and has never responded, but its peers receive its messages.
     Silent,
     CatchingUp,
-    /// No member has a leader.
+    /// No member knows of a leader.
     NoLeader,
     CutOff,
     Stalled,
@@ -89,14 +89,15 @@ impl<'c> State<'c> {
         let is_repairing = reported("etched_peer_repair_in_progress").is_some();
         let is_linked =
             is_heard && !has_exited || faults.is_empty() && cluster.witnesses(id).next().is_some();
-        // The only member that reports on this one may itself be partitioned.
+        // If there is no leader, the only member that reports on this member may itself be partitioned.
         let is_doubtful = probe.url.is_empty()
             && cluster.leader().is_none()
             && cluster.stray_endpoints().next().is_none();
         // The client may simply lack TLS options, for example when it uses a plaintext port on loopback.
         let has_tls_options = cluster.probes.iter().any(|it| it.is_given && it.is_secure());
-        // Without metrics, a closed port may just be unreachable from here. Only a lost leader or a user-specified
-        // endpoint rules that out.
+        // If no other member's metrics are available, a refused connection may only mean that the port is unreachable
+        // from here. That explanation is ruled out only if the cluster has no leader, or if the user specified the
+        // endpoint and the member is not the leader.
         let is_unconfirmed = cluster.witnesses(id).next().is_none()
             && cluster.leader().is_some_and(|leader| leader == id || !probe.is_given);
         match (&probe.failure, waiting) {
@@ -115,7 +116,7 @@ impl<'c> State<'c> {
                     Self::NotStarted
                 }
             }
-            // Behind mapped ports or a tunnel, the URL of a healthy member is refused too.
+            // Behind mapped ports or a tunnel, connections to a healthy member's advertised URL are refused too.
             (Some(Failure::Refused), _) if is_linked || is_unconfirmed => Self::Unseen,
             // The member is running, because its separate HTTP port responds.
             (Some(_), _) if probe.serves_metrics() => Self::Unseen,
@@ -132,7 +133,8 @@ impl<'c> State<'c> {
             }
             (None, _) if probe.is_connected && is_heard => Self::Slow,
             _ if is_heard || is_doubtful => Self::Unseen,
-            // Without a leader no link carries heartbeats, and etcd stays connected to a frozen member.
+            // The links provide no evidence here: without a leader they carry no heartbeats, and etcd stays connected
+            // to a frozen member.
             (None, _) if (probe.is_connected || probe.is_given) && cluster.leader().is_none() => {
                 Self::Hangs
             }
@@ -142,7 +144,7 @@ impl<'c> State<'c> {
         }
     }
 
-    /// Whether the member is certain to acknowledge no entries, regardless of the other members.
+    /// Whether the member definitely cannot acknowledge entries, regardless of the state of the other members.
     pub(crate) fn is_out(self) -> bool {
         matches!(
             self,

@@ -15,7 +15,8 @@ fn calls(millis: &[u64]) -> Calls {
     Calls { times: millis.iter().copied().map(Duration::from_millis).collect(), ..Calls::default() }
 }
 
-/// A member that is serving under leader 1. `metrics` precede the default metrics; a value with `+` counts up from 0.
+/// Returns the probe of a member that is serving under leader 1. `metrics` is prepended to the default metrics. A value
+/// that starts with `+` is a counter that increases from 0 between the scrapes.
 pub(crate) fn serving(id: u64, metrics: &str) -> Probe {
     let mut page = format!("{metrics}\netched_repair_in_progress 0\n");
     for peer in 1..=3 {

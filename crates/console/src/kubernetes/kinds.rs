@@ -1,4 +1,5 @@
-//! The fields of Kubernetes's types, from the table `kinds.txt`, which `compat-tests/console/kinds` writes.
+//! Describes the fields of Kubernetes types. The data comes from `kinds.txt`, which `compat-tests/console/kinds`
+//! generates.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! "k8s\0" + Unknown { apiVersion, kind, raw } ──> kinds: the type's fields ──> wire: their values ──> Tree
-//!                                                   └── no such type: the fields by their numbers ──────^
+//!                                                   └── unknown type: fields named by number ───────────^
 //! ```
 //! A corrupt object decodes to `None`, in which case the page shows its raw bytes. The nesting depth is limited.
 

@@ -1,4 +1,4 @@
-//! The test `compat-tests/console` decodes an object of every kind. These objects are written by hand.
+//! Tests with handwritten objects. The tests in `compat-tests/console` decode an object of every kind.
 
 use etched_fuzz::{Target, shape};
 
@@ -54,7 +54,7 @@ fn damaged_and_deeply_nested_objects_are_no_objects() {
     }
     let mut schema = Vec::new();
     for _ in 0..1_000 {
-        // The field "not" of a schema is a schema.
+        // Nest the schema in another schema's `not` field, whose type is also a schema.
         let mut around = vec![0xe2, 0x01];
         prost::encoding::encode_varint(schema.len() as u64, &mut around);
         schema.splice(..0, around);

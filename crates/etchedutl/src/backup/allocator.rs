@@ -1,13 +1,13 @@
 //! Makes the allocator return free memory to the operating system immediately.
 //!
-//! By default, mimalloc keeps it for a second. A running backup frees many multi-megabyte buffers in that time, which
-//! doubles its memory usage.
+//! By default, mimalloc retains freed memory for a second. A running backup frees many multi-megabyte buffers in that
+//! time, which doubles its memory usage.
 
 #![allow(unsafe_code, reason = "the crate mimalloc has no call for its options")]
 
 use std::ffi::{c_int, c_long};
 
-// This links the library that has the function below.
+// This import links the library that defines the function below.
 use mimalloc as _;
 
 /// `mi_option_purge_delay`, in milliseconds. mimalloc's option numbers are stable across versions.

@@ -29,7 +29,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     }
 }
 
-/// Prints all changes of a key. Returns whether there is one.
+/// Prints all changes of a key. Returns whether any were found.
 async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, Error> {
     let mut found = false;
     let mut failure = None;
@@ -42,7 +42,8 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
         }
         let mut history =
             HistoryPrinter { timeline, last: None, seen: 0, is_json, is_closed: false };
-        // Do not use the merged spans, because no single base may cover all revisions of one.
+        // Use the revision range of each base separately. A merged range may include revisions that no single base
+        // covers together.
         for span in timeline.spans_of_bases() {
             if span.last <= history.seen {
                 continue;
@@ -52,7 +53,7 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
                 match View::with_oldest_history(backup, timeline, span.last, keys, &temp_dir())
                     .await
                 {
-                    // Later bases may work.
+                    // Continue after this error, because later bases may be readable.
                     Err(error)
                         if error.is_damage() || matches!(error, Error::WrongIdentity { .. }) =>
                     {
@@ -100,7 +101,7 @@ impl HistoryPrinter<'_> {
     /// Prints a change. Changes up to revision `base` come from the snapshot, so their exact times are unknown.
     fn print(&mut self, change: Change, base: i64) {
         let revision = change.revision.main;
-        // The base after a gap also contains older changes.
+        // Skip changes that were already printed. A base taken after a gap also contains older changes.
         if revision <= self.seen || self.is_closed {
             return;
         }

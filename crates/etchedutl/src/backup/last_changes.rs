@@ -58,7 +58,7 @@ impl<'b> LastChanges<'b> {
             let revisions = start..=*self.revisions.end();
             let mut changes = match self.backup.changes(self.timeline, revisions, self.keys.clone())
             {
-                // There is a gap after this revision.
+                // The backup has a gap after `start`, so try the next base.
                 Err(Error::NoRevision(_)) => continue,
                 changes => changes?,
             };
@@ -66,7 +66,8 @@ impl<'b> LastChanges<'b> {
                 let found = match changes.next().await {
                     Ok(Some(found)) => found,
                     Ok(None) => return Ok(part),
-                    // The diff does not need this piece. Only its timestamps are lost.
+                    // Ignore a damaged piece. The diff does not depend on it, so only the timestamps of its changes are
+                    // lost.
                     Err(error) if error.is_damage() => break,
                     Err(error) => return Err(error),
                 };
@@ -100,7 +101,7 @@ impl Part {
         if self.changes.insert(key.to_vec(), change).is_none() {
             self.bytes += key.len() + ENTRY_BYTES;
         }
-        // One key always fits.
+        // Always keep at least one key.
         while self.bytes > KEYS_BYTES && self.changes.len() > 1 {
             let (key, _) = self.changes.pop_last().expect("there are several");
             self.bytes -= key.len() + ENTRY_BYTES;

@@ -1,9 +1,9 @@
-//! `etchedutl backup`: keeps a backup of a running cluster, and restores any of its revisions.
+//! `etchedutl backup`: continuously backs up a running cluster, and restores any of its revisions.
 //!
 //! ```text
 //! run ──writes──> PLACE ──reads──> list, status, verify, prune, restore, history, diff
 //! ```
-//! The crate `etched-backup` does the work. These files have the flags and the output.
+//! The `etched-backup` crate implements the operations. This module defines the flags and formats the output.
 
 mod allocator;
 mod diff;
@@ -47,7 +47,7 @@ flags! {
         "File with the secret key for an encrypted backup, in the format of age-keygen. Can be repeated";
 }
 
-/// Flags that reject a second, different value, because the first one would be ignored.
+/// Flags that may not be repeated with a different value, because the first value would be ignored.
 const SINGLE_VALUE_FLAGS: [&str; 7] =
     ["at", "from", "only-key", "prefix", "revision", "timeline", "to"];
 
@@ -108,7 +108,7 @@ pub(crate) fn run(
 fn refuse_ignored(name: &str, given: &ParsedArguments, arguments: &[String]) -> Result<(), String> {
     if let Some(wrong) = std::env::args_os().find(|argument| argument.to_str().is_none()) {
         return Err(format!(
-            "the argument {wrong:?} is not UTF-8; for such a key, give a shorter prefix"
+            "the argument {wrong:?} is not UTF-8; for such a key, specify a shorter prefix"
         ));
     }
     if let Some(word) = given.positionals.first().filter(|_| !matches!(name, "diff" | "history")) {

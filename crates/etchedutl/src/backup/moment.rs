@@ -28,7 +28,7 @@ pub(super) enum RevisionSpec {
     Number(i64, TimeArgument),
 }
 
-/// A revision that the backup has.
+/// A revision that exists in the backup, together with its timeline.
 pub(super) struct ResolvedRevision {
     pub(super) timeline: Timeline,
     pub(super) revision: i64,
@@ -106,7 +106,8 @@ impl RevisionSpec {
                 "revision {revision} refers to timeline {name}; use --timeline to choose another one"
             ));
         }
-        // Check the key before the notes are printed, so that a wrong key prints only its error.
+        // Check the decryption key before printing the remarks, so that the error is the only output if the key is
+        // wrong.
         if !notes.is_empty()
             && found.timeline.bases.last().is_some_and(|base| base.revision <= found.revision)
         {
@@ -163,7 +164,7 @@ async fn at(
     Ok(ResolvedRevision { timeline, revision, end: None })
 }
 
-/// Returns the warning for a time range that the clock passed twice.
+/// Returns the warning for a time range that occurred twice because the clock was set back.
 pub(super) fn clock_overlap_warning((since, until): (Millis, Millis)) -> String {
     format!(
         "the clock of the backup was set back, so the times between {} and {} are unreliable",

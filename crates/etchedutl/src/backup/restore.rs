@@ -1,4 +1,5 @@
-//! `etchedutl backup restore`: into a data directory, into a snapshot file, or with `--prefix` or `--only-key` into a running cluster.
+//! `etchedutl backup restore`: restores into a data directory or a snapshot file. With `--prefix` or `--only-key`,
+//! restores into a running cluster.
 
 use std::env::temp_dir;
 use std::io::{Write as _, stderr};
@@ -155,7 +156,8 @@ fn into_directory(
         .map_or(TargetServer::Etched, TargetServer::Etcd);
     let bump = directory::bump(given)?;
     let plan = directory::plan(given, Path::new(""), bump, given.text(&directory::CLUSTER))?;
-    // The last revision, "5m ago" and a local time may mean another revision when the next member is restored.
+    // The latest revision, a relative time such as "5m ago" and a local time may all resolve to a different revision
+    // when the next member is restored.
     if plan.members.len() > 1 && !wanted.is_absolute() {
         return Err(bad_arguments(
             "a cluster with several members needs --revision, or --at with a date and a zone, the same for each member",
@@ -266,7 +268,8 @@ fn into_cluster(
     Ok(if is_json { String::new() } else { keys_text(&found, restored, apply, is_one) })
 }
 
-/// Prints the action for a key, and returns whether to restore it. A lock is restored only if the user names its key.
+/// Prints the action for a key, and returns whether to restore the key. A lock is restored only if the user specified
+/// its key explicitly.
 fn print_and_select(difference: &Difference, is_named: bool, is_json: bool) -> bool {
     // A closed pipe must not stop a restore half way.
     if !is_named && difference.old.iter().chain(&difference.new).any(is_named_like_lock) {

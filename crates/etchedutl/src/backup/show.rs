@@ -1,4 +1,4 @@
-//! Keys and their changes as text and as JSON.
+//! Formats keys and their changes as text and as JSON.
 
 use std::io::{self, Write as _};
 
@@ -37,7 +37,7 @@ pub(super) fn warn_of_damage(view: &View) {
         .for_each(|reason| plain::note(&format!("another base was used, because {reason}")));
 }
 
-/// Says how many keys are different.
+/// Formats the number of differing keys.
 pub(super) fn keys_differ(count: usize) -> String {
     if count == 1 { "1 key differs".to_owned() } else { format!("{count} keys differ") }
 }

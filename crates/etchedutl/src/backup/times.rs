@@ -5,7 +5,7 @@ use jiff::tz::{Offset, TimeZone};
 use jiff::{Timestamp, ZonedDateTime};
 
 const FORMAT_HINT: &str = "write 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970";
-/// A number with fewer digits is more likely a revision than seconds since 1970.
+/// The minimum number of digits in a Unix timestamp. A shorter number is more likely to be a revision.
 const SECONDS_DIGITS: usize = 10;
 
 /// A time that a user has given.
@@ -48,7 +48,7 @@ impl TimeArgument {
             return Ok(Self::from_zoned(&text.parse().map_err(|_| FORMAT_HINT)?, true));
         }
         Self::parse_day_time_zone(text, now).or_else(|reason| {
-            // The other forms of ISO 8601.
+            // Try the remaining ISO 8601 forms.
             match text.parse() {
                 Ok(timestamp) => Ok(Self { timestamp, offset: Offset::UTC, is_absolute: true }),
                 Err(_) => Self::parse_short_iso(text, now).ok_or(reason),
@@ -125,12 +125,12 @@ fn time_zone(text: &str) -> Result<Option<TimeZone>, &'static str> {
     if text.is_empty() {
         return Ok(None);
     }
-    // The last one is how Go prints a time.
+    // `+0000 UTC` is how Go prints the UTC zone.
     if ["Z", "UTC", "GMT", "+0000 UTC"].contains(&&*text.to_uppercase()) {
         return Ok(Some(TimeZone::UTC));
     }
     let Some(digits) = text.strip_prefix(['+', '-']) else {
-        // An abbreviation such as CST stands for several zones.
+        // Reject abbreviations such as CST, which can stand for several zones.
         return TimeZone::get(text).ok().filter(|_| text.contains('/')).map(Some).ok_or(unknown);
     };
     let (hours, minutes) = digits.split_once(':').or(digits.split_at_checked(2)).ok_or(unknown)?;

@@ -37,7 +37,7 @@ pub(super) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     let revision =
         Some(given.text(&REVISION).parse().unwrap_or(i64::MAX)).filter(|revision| *revision > 0);
     let verified = with_backup(given, usage, async |backup| {
-        // The cluster may compact this revision while the bases are restored.
+        // Verify this revision first, because the cluster may compact it while the bases are being restored.
         let verified = verify(&backup, revision, access.as_ref()).await;
         if given.is_on(ALL.name) {
             verify_all_bases(&backup, is_json).await?;
@@ -193,8 +193,9 @@ fn extent_text(timeline: &Timeline) -> String {
     text
 }
 
-/// Reports missing timelines and returns whether there are any. A timeline is missing if a note refers to it, or if it
-/// lies between two others of its cluster. `prune` removes older timelines first, except for those without a base.
+/// Reports missing timelines, and returns whether there are any. A timeline is missing if a note refers to it, or if it
+/// lies between two existing timelines of the same cluster. `prune` does not cause such holes, because it removes older
+/// timelines first, except for timelines without a base.
 fn report_lost_timelines(backup: &Backup) -> bool {
     for (name, until) in &backup.lost {
         let until = format_time(*until);

@@ -88,7 +88,7 @@ pub(super) fn create_ca(pair: &CertPaths, name: &str, days: u16) -> Result<(), F
     if pair.exists() {
         return Ok(());
     }
-    // A client of several clusters tells their CAs apart by name.
+    // Add a random suffix, because a client of several clusters distinguishes their CAs by name.
     let name = format!("{name} {}", &random_hex()?[..8]);
     let mut parameters = parameters(Some(&name), Vec::new(), days.max(CA_DAYS))?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

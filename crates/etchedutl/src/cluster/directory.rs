@@ -1,11 +1,11 @@
-//! The directory of a cluster, and where each file is in it.
+//! The layout of a cluster's directory.
 //!
 //! ```text
-//! cluster.json   the plan
-//! manage.sh      the procedures, with machine.sh and members.txt
+//! cluster.json   the plan: members, clients and CAs
+//! manage.sh      the management script, which uses machine.sh and members.txt
 //! revisions.txt  the revisions that manage.sh has chosen for restores
 //! ca/            peer-N and client-N: the CAs, with their keys
-//! admin/         the client root, and its first password
+//! admin/         the files of the client `root`, and its initial password
 //! clients/NAME/  client.crt, client.key, ca.crt, etcdctl.env
 //! members/NAME/  server and peer: certificates and keys; ca.crt, peer-ca.crt, etched.env, install.sh
 //! removed/       former members and clients
@@ -34,12 +34,12 @@ pub(super) struct ClusterDir {
     /// Overrides the plan's validity period for the certificates that this command issues.
     pub(super) days: Option<u16>,
     pub(super) path: PathBuf,
-    /// Prevents concurrent commands.
+    /// A lock that prevents concurrent commands.
     _lock: File,
 }
 
 impl ClusterDir {
-    /// Makes the CAs and root's password in a new or empty directory.
+    /// Creates the CAs and root's password in a new or empty directory.
     pub(super) fn create(path: &Path, plan: Plan) -> Result<Self, Failure> {
         plan.check()?;
         files::create_private_dir(path)?;
@@ -90,8 +90,8 @@ impl ClusterDir {
         })
     }
 
-    /// Writes all files according to the plan. Issues missing certificates, and renews those whose names `renews`
-    /// accepts.
+    /// Writes all files according to the plan. Issues missing certificates, and renews the certificates of each member
+    /// or client for whose name `renews` returns true.
     pub(super) fn save(&self, renews: impl Fn(&str) -> bool) -> Result<(), Failure> {
         self.plan.check()?;
         // Save the last member first, since it may be new. If its certificate cannot be issued, the other members'
@@ -146,8 +146,8 @@ impl ClusterDir {
         let pair = CertPaths::new(&directory, "client");
         let trusted = directory.join("ca.crt");
         if renews || !pair.exists() {
-            // A common name would be treated as a user name. Expiry warnings also find the name in the organizational
-            // unit.
+            // etcd treats a common name as a user name, so the name of any other client is stored in the organizational
+            // unit. Expiry warnings find the name there too.
             let place =
                 if client.is_user { DnType::CommonName } else { DnType::OrganizationalUnitName };
             self.issue(CLIENT, &pair, (place, &client.name), Vec::new())?;
@@ -174,7 +174,7 @@ impl ClusterDir {
         files::write(path, PUBLIC_MODE, &text)
     }
 
-    /// Archives the files of a removed member or client, so that a new one with the same name gets new keys.
+    /// Archives the files of a removed member or client, so that new keys are generated if its name is reused.
     pub(super) fn archive(&self, name: &str) -> Result<(), Failure> {
         let removed = self.path.join("removed");
         files::create_private_dir(&removed)?;
@@ -210,7 +210,7 @@ impl ClusterDir {
         pairs
     }
 
-    /// The expiry and the path of each certificate in use, the earliest first.
+    /// Returns the expiry time and path of each certificate in use, sorted by expiry time.
     pub(super) fn expiries(&self) -> Result<Vec<(Timestamp, String)>, Failure> {
         let read = |CertPaths { certificate, .. }| {
             CertInfo::read(&certificate)

@@ -10,7 +10,7 @@ use etched_cli::go_values::io_reason;
 
 use crate::Failure;
 
-/// The modes of files.
+/// Permission bits for secret and for public files.
 pub(super) const SECRET_MODE: u32 = 0o600;
 pub(super) const PUBLIC_MODE: u32 = 0o644;
 /// Maximum file size. Larger files are rejected.
@@ -38,7 +38,7 @@ pub(super) fn exists(path: &Path) -> bool {
     !path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-/// Makes a directory that only its owner can enter.
+/// Creates a directory that only its owner can access.
 pub(super) fn create_private_dir(path: &Path) -> Result<(), Failure> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error(path))
 }

@@ -1,10 +1,10 @@
-//! `etchedutl cluster`: makes and maintains the certificates and settings of a secure cluster, in one directory.
+//! `etchedutl cluster`: creates and maintains the certificates and settings of a secure cluster, in one directory.
 //!
 //! ```text
 //! command ──changes──> plan (cluster.json) ──> directory ──> certificates, settings ──> files
 //! ```
-//! All files follow from the plan and the keys. The plan is saved last, so an interrupted change can be run again. No
-//! command replaces or deletes a key, and none connects to anything.
+//! All files are derived from the plan and the private keys. The plan is saved last, so an interrupted command can be
+//! rerun. No command replaces or deletes a private key, or opens a network connection.
 
 mod certificates;
 mod directory;
@@ -160,7 +160,7 @@ fn finish_init(mut directory: ClusterDir) -> Result<String, Failure> {
     Ok("Run install.sh of each member on its machine. No restart is needed.\n".to_owned())
 }
 
-/// The command that installs the files of a member, and starts it.
+/// Returns the shell command that installs a member's files and starts the member.
 fn start_command(directory: &ClusterDir, member: &Member) -> String {
     let script = settings::shell_quote(&directory.member_dir(&member.name).join("install.sh"));
     format!("  ssh root@{} sh -s start < {script}\n", member.hosts[0])

@@ -1,7 +1,7 @@
 //! The members, the clients and the CAs of a cluster: the contents of `cluster.json`.
 //!
-//! Names and hosts become paths, URLs and parts of shell scripts. [`Plan::check`] allows only characters that are plain in
-//! all of these.
+//! Names and hosts become paths, URLs and parts of shell scripts. [`Plan::check`] allows only characters that need no
+//! escaping in any of these contexts.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,7 +14,8 @@ use crate::Failure;
 pub(super) const FORMAT: u32 = 1;
 /// The administrator, a client that every cluster has.
 pub(super) const ROOT: &str = "root";
-/// Maximum length of a name in bytes. A common name is limited to 64 bytes, and a member's starts with `member `.
+/// Maximum length of a name in bytes. A certificate's common name is limited to 64 bytes, and a member's common name
+/// also includes the prefix `member `.
 const NAME_MAX: usize = 57;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,10 +30,11 @@ pub(super) struct Plan {
     pub(super) signing_ca: u32,
     /// During a CA rotation, the generation number of the next or previous CAs, which are also trusted.
     pub(super) other_ca: Option<u32>,
-    /// Whether the members enable the `RedirectClients` feature gate. A cluster created without it keeps its settings.
+    /// Whether the members enable the `RedirectClients` feature gate. The settings of a cluster that was created
+    /// without this gate are not changed.
     ///
-    /// Do not add further gates to the settings. A release that does not know a gate refuses to start, which blocks a
-    /// downgrade.
+    /// Do not add further gates to the settings. A release refuses to start with a gate that it does not recognise,
+    /// which would block a downgrade.
     #[serde(default)]
     pub(super) redirects_clients: bool,
     /// Whether the cluster with this token has been bootstrapped. From then on, a member without data must not
@@ -46,7 +48,7 @@ pub(super) struct Plan {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) name: String,
-    /// Host names and addresses. The member's URLs use the first one, and its certificates include all of them.
+    /// Host names and addresses. The member's URLs use the first entry, and its certificates include all entries.
     pub(super) hosts: Vec<String>,
     /// Whether the member was added to a running cluster.
     pub(super) joins: bool,
@@ -60,7 +62,7 @@ pub(super) struct Client {
 }
 
 impl Member {
-    /// Reads `name=host,host`.
+    /// Parses `name=host,host`.
     pub(super) fn parse(text: &str) -> Result<Self, Failure> {
         let wrong =
             || format!("{text:?} is not a valid member: use NAME=HOST, such as n1=10.0.0.1");
@@ -176,7 +178,7 @@ impl Plan {
                  digits and . _ - @ :"
             ));
         }
-        // Some file systems ignore case.
+        // Compare names case-insensitively, because some file systems ignore case.
         let mut names = BTreeSet::new();
         let mut hosts = BTreeSet::new();
         if let Some(name) = self.names().find(|name| !names.insert(name.to_ascii_lowercase())) {

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::certificates::CertPaths;
 use super::plan::{Member, Plan};
 
-/// The name of the file with root's first password.
+/// The name of the file that holds root's initial password.
 pub(super) const PASSWORD: &str = "root-password";
 
 /// Renders a member's environment file for the systemd unit.

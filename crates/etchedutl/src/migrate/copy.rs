@@ -19,7 +19,7 @@ flags! {
         "With --from: keep copying new writes until you press Ctrl-C";
 }
 
-/// Copies, and returns a summary. `usage` is the usage text of the command.
+/// Runs the copy, and returns a summary. `usage` is the command's usage text.
 ///
 /// # Errors
 /// [`Failure`].
@@ -45,8 +45,8 @@ pub(crate) fn run(given: &ParsedArguments, usage: String) -> Result<String, Fail
     Ok(text(data_dir, &copied, format))
 }
 
-/// Returns the new cluster's configuration. It has a single member that others join, because a second copy for another
-/// member would end at a different revision.
+/// Returns the new cluster's configuration. The cluster starts with a single member, which the other members join
+/// later, because a separate copy for each member would end at a different revision.
 fn single_member_cluster(given: &ParsedArguments) -> String {
     let name = given.text(&restore::NAME);
     let urls = given.text(&restore::PEER_URLS).split(',').map(|url| format!("{name}={url}"));

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! --check       checks whether etched can convert etcd's data directory; changes nothing
-//! --rehearse    applies the log in a copy of etcd's directory, and compares the result with etcd's: `rehearse`
-//! --to etcd-3.N writes a data directory for that etcd; etched's directory stays as it is, except with `in_place`
-//! --from URLS   copies a running etcd into a data directory for etched: `copy`
+//! --rehearse    replays the WAL of a copy of etcd's directory, and compares the result with etcd's (`rehearse`)
+//! --to etcd-3.N writes a data directory for that etcd; etched's directory is unchanged, except with `in_place`
+//! --from URLS   copies a running etcd into a data directory for etched (`copy`)
 //! ```
 //! `--check` runs every startup step that precedes the first write, and also reads every page of the database. Startup
 //! accepts data directories from etcd 3.4 to 3.8.
@@ -58,12 +58,12 @@ pub(crate) const FLAGS: [Flag; 26] = concat_flags(&[
     &[restore::TOKEN, restore::PEER_URLS, restore::NAME],
 ]);
 
-/// The estimated conversion speed, between the speeds measured with one and ten million keys on a local disk. The
-/// duration of the check is a poor estimate, because it includes reading the WAL.
+/// The estimated conversion speed. It lies between the speeds measured with one million and ten million keys on a local
+/// disk. The duration of the check itself would be a poor estimate, because it includes reading the WAL.
 const BYTES_PER_MILLISECOND: u64 = 100_000;
 /// The estimated conversion time for the smallest database.
 const MILLISECONDS_MIN: u64 = 100;
-/// Free space needed in addition to the new store. At startup, etched reserves space for the WAL and for deletions.
+/// Free space needed in addition to the new database. At startup, etched reserves space for the WAL and for deletions.
 const MARGIN_BYTES: u64 = 64 << 20;
 
 /// Whether the arguments select a supported mode of `migrate`, or request help.
@@ -74,7 +74,7 @@ pub(crate) fn is_supported(arguments: &[String]) -> bool {
     })
 }
 
-/// The error for all other arguments.
+/// Returns the error for arguments that select no supported mode.
 pub(crate) fn unsupported() -> Failure {
     Failure::Unsupported(
         "migrate needs one of --check, --from URLS or --to etcd; or --rehearse SNAPSHOT. etched does not support --target-version",
@@ -269,8 +269,8 @@ fn check(given: &ParsedArguments) -> Result<String, Failure> {
     Ok(text(&found, took, free_bytes, &caveats, format))
 }
 
-/// Fails if etched would reject its settings at startup, or would lock out another member. Returns the points that the
-/// check cannot decide.
+/// Fails if etched would reject its settings at startup, or would lock out another member. Returns caveats about
+/// anything that the check cannot determine.
 fn review_start(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
     let data_dir = given.text(&DATA_DIR).into();
     let directory = Directory { data_dir, wal_dir: wal_dir(given), is_copy: false };
@@ -313,7 +313,7 @@ fn take_over_time(database_bytes: u64) -> Duration {
     Duration::from_millis(MILLISECONDS_MIN + database_bytes / BYTES_PER_MILLISECOND)
 }
 
-/// The warning that the disk may have too little space for the conversion; empty if it has enough.
+/// Returns a warning if the disk may have too little space for the conversion, and an empty string otherwise.
 fn low_space_warning(database_bytes: u64, free_bytes: u64) -> String {
     if free_bytes >= database_bytes.saturating_add(MARGIN_BYTES) {
         return String::new();

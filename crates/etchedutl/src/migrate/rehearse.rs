@@ -1,6 +1,7 @@
-//! `etchedutl migrate --rehearse`: runs a rehearsal, and prints its report as a page or as JSON.
+//! `etchedutl migrate --rehearse`: rehearses a migration, and prints the report as text or as JSON.
 //!
-//! The report always goes to standard output. The command succeeds only if the data are equal and nothing prevents the move.
+//! The report always goes to standard output. The command succeeds only if etched's data matches etcd's and nothing
+//! blocks the migration.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::path::PathBuf;
@@ -263,7 +264,7 @@ fn compared(done: &RehearsalReport) -> Vec<String> {
     ]
 }
 
-/// Returns the free space that a conversion needs: the new store plus the startup margin.
+/// Returns the free space that a conversion needs: the new database plus the startup margin.
 const fn disk_bytes(done: &RehearsalReport) -> u64 {
     done.store_bytes + super::MARGIN_BYTES
 }

@@ -13,7 +13,8 @@ flags! {
         "With --rehearse, --check or --to: check the member's settings in this config file, environment file, static pod manifest, systemd unit or Compose file";
 }
 
-/// Reviews the settings file as a start on `directory` would. Without the flag, reviews the defaults.
+/// Validates the settings file in the same way as a server starting on `directory`. Without the flag, validates the
+/// default settings.
 pub(super) fn review(
     given: &ParsedArguments,
     directory: Option<&Directory>,
@@ -27,7 +28,7 @@ pub(super) fn review(
 /// etched-only settings and `None`.
 pub(super) fn for_way_back(given: &ParsedArguments) -> Result<(Vec<String>, Option<u64>), Failure> {
     let review = match review(given, None) {
-        // The file only shortens the advice, so invalid contents must not block a rollback to etcd.
+        // The settings file is used only to shorten the advice, so invalid contents must not block a rollback to etcd.
         Err(_) if Path::new(given.text(&FILE)).is_file() => None,
         review => Some(review?),
     };

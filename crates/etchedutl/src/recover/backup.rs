@@ -1,7 +1,7 @@
-//! Determines whether a backup is newer than the most advanced directory.
+//! Determines whether a backup is newer than the data directory with the most advanced raft log.
 //!
 //! A backup contains only committed changes. A raft log may end with uncommitted entries, which overstate its revision.
-//! The backup's last change must therefore also be present in the raft log.
+//! Comparing revisions is therefore not enough: the backup's last change must also be present in the raft log.
 
 use std::path::PathBuf;
 
@@ -59,7 +59,7 @@ pub(super) fn compare(
         let ends = timelines.filter_map(|timeline| Some((timeline, timeline.spans().pop()?)));
         let Some((timeline, end)) = ends.max_by_key(|(_, end)| end.until) else { return Ok(None) };
         let sure = best.committed_revision(uncertain_entries);
-        // Pieces after a missing one cannot be restored, but they show that there were later writes.
+        // Pieces after a missing piece cannot be restored, but they prove that there were later writes.
         let stored =
             timeline.pieces.iter().map(|piece| piece.end.main - 1).fold(end.last, i64::max);
         let is_newer = stored > best.revision

@@ -56,7 +56,7 @@ const BUMP_DEFAULT: u64 = 1_000_000_000;
 /// A directory from the arguments, and the result of reading it.
 type ReadResult = (PathBuf, Result<Directory, ReadError>);
 
-/// Compares the directories. With `--apply`, also makes a new one.
+/// Compares the directories. With `--apply`, also creates a new data directory.
 ///
 /// # Errors
 /// [`Failure`].
@@ -87,7 +87,7 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     if let Ok(compared) = &compared {
         report.backup =
             backup::compare(given, &directories[compared.best], report.uncertain_entries)?;
-        // For example, the directory is an older copy.
+        // A newer backup means that writes are missing, for example because the directory is an older copy.
         report.may_miss_writes |= report.backup.as_ref().is_some_and(|backup| backup.is_newer);
     }
     if given.is_on(APPLY.name) {
@@ -109,7 +109,7 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     })
 }
 
-/// The value of `--bump-revision`, by the rules of `snapshot restore`.
+/// Returns the value of `--bump-revision`, validated as in `snapshot restore`.
 fn bump(given: &ParsedArguments) -> Result<Option<u64>, Failure> {
     let bump = given.text(&BUMP).parse().ok();
     if bump.is_none() && !given.is_on(restore::COMPACTED.name) {

@@ -17,10 +17,10 @@ use crate::{data_dir, plain};
 #[serde(rename_all = "camelCase")]
 pub(super) struct Report {
     directories: Vec<Row>,
-    /// None if the directories cannot be compared.
+    /// The most advanced directory, or `None` if the directories cannot be compared.
     #[serde(skip_serializing_if = "Option::is_none")]
     most_advanced: Option<String>,
-    /// Number of entries at the end of that directory's raft log that may be uncommitted.
+    /// Number of entries at the end of the most advanced raft log that may be uncommitted.
     pub(super) uncertain_entries: u64,
     pub(super) may_miss_writes: bool,
     missing_voters: Vec<String>,
@@ -47,7 +47,7 @@ enum DirectoryInfo {
     Readable(Box<Member>),
 }
 
-/// A readable directory. Ids are numbers, as in the other commands.
+/// A readable directory. IDs are serialised as numbers, as in the other commands.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Member {

@@ -1,4 +1,4 @@
-//! Applies a range of etcd's log to a store, in batches as a member does, and counts the kinds of entries.
+//! Applies a range of etcd's log to a database, in batches as a member does, and counts the entries of each kind.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,7 +16,7 @@ use etched_wal::disk::RealDisk;
 
 use super::error::{BAD_COPY, BAD_WORK, Inconclusive, context};
 
-/// A batch is written when its records have this many bytes, or after this many entries.
+/// A batch is written once its records reach this many bytes, or after `BATCH_ENTRIES` entries.
 const BATCH_BYTES: usize = 8 << 20;
 const BATCH_ENTRIES: u64 = 10_000;
 /// Number of keys processed in one compaction step.
@@ -29,7 +29,7 @@ pub(super) struct Log<'p> {
     pub(super) dir: &'p Path,
     /// The consistent index of the copy's database.
     pub(super) database_index: u64,
-    /// Whether etcd 3.4 wrote it.
+    /// Whether etcd 3.4 wrote the WAL.
     pub(super) is_3_4: bool,
 }
 

@@ -1,7 +1,7 @@
-//! Compares etcd's database with ours: every revision of every key, plus leases, users, roles and alarms.
+//! Compares etcd's database with etched's: every revision of every key, plus leases, users, roles and alarms.
 //!
-//! A difference names the key, lease or user, but never includes a value. Compacted records are ignored, because each
-//! server removes them at its own pace.
+//! A difference identifies the key, lease or user, but never includes a value. Compacted records are ignored, because
+//! each server removes them at its own pace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -22,7 +22,7 @@ const NAMED_MAX: usize = 10;
 
 const ONLY: [&str; 2] = ["is only in etcd's data", "is only in etched's data"];
 
-/// The differences between two stores.
+/// The differences between two databases.
 #[derive(Debug, Clone, Default)]
 pub struct Differences {
     /// Total number of differences.
@@ -107,7 +107,7 @@ fn comparable_row(
     })
 }
 
-/// Compares the records of both stores in revision order.
+/// Compares the records of both databases in revision order.
 fn records(
     theirs: &EtcdDatabase,
     ours: &StateFile,
@@ -155,7 +155,8 @@ fn records(
 struct RecordComparer {
     /// The compact revision.
     floor: i64,
-    /// For each key that exists at the compact revision, the revision of its value in etcd's and in etched's data.
+    /// For each key that exists at the compact revision, the revision of its value at that point in etcd's database and
+    /// in etched's database.
     at_floor: BTreeMap<Box<[u8]>, [Option<Revision>; 2]>,
     found: Differences,
 }
@@ -199,7 +200,7 @@ mod tests {
     use super::*;
 
     /// Counts the differences between two histories of one key. Each character is a revision: `d` is a deletion, `-` is
-    /// no record, and any other is a put. The third is the compact revision.
+    /// no record, and any other character is a put. The third revision is the compact revision.
     fn differences(theirs: &str, ours: &str) -> u64 {
         let bytes =
             Bytes::from(KeyValue { key: "k".into(), ..KeyValue::default() }.encode_to_vec());

@@ -1,4 +1,5 @@
-//! Rehearses a move on a user's own data: applies etcd's log with this server's apply, and compares the result with etcd's.
+//! Rehearses a migration on the user's data: replays etcd's log with etched's apply code, and compares the result with
+//! etcd's database.
 //!
 //! ```text
 //! snapshot at index S ──convert──> store ──apply the entries up to E──> store ──convert back──> database
@@ -7,9 +8,9 @@
 //! ```
 //! Invariants:
 //! - The snapshot and the copy are only read. All other files are in a private directory, which is removed afterwards.
-//! - There is a result only if the log has every entry between both, and if both files pass their checks.
+//! - There is a result only if the log contains every entry from index S to E, and both input files pass their checks.
 //!
-//! The memory holds one batch of records, and the key index or the keys of a comparison.
+//! A rehearsal needs memory for one batch of records, plus either the key index or the keys being compared.
 
 mod apply;
 mod difference;
@@ -42,9 +43,9 @@ use error::{BAD_COPY, BAD_SNAPSHOT, BAD_WORK, context};
 /// The inputs of a rehearsal.
 #[derive(Debug, Clone)]
 pub struct Rehearsal {
-    /// A snapshot of etcd.
+    /// The path of an etcd snapshot.
     pub snapshot: PathBuf,
-    /// A later copy of the data directory of a member.
+    /// A copy of a member's data directory, taken after the snapshot.
     pub data_dir: PathBuf,
     /// The copy's WAL directory, if it is outside the data directory.
     pub wal_dir: Option<PathBuf>,
@@ -68,17 +69,17 @@ pub struct RehearsalReport {
     pub indexes: (u64, u64),
     /// The number of applied entries of each kind.
     pub entries: BTreeMap<&'static str, u64>,
-    /// Counts of key revisions, leases, users and roles in the resulting store.
+    /// Counts of key revisions, leases, users and roles in the resulting database.
     pub counts: [u64; 4],
-    /// Differences between etcd's database and the store.
+    /// Differences between etcd's database and etched's database after the replay.
     pub applied: Differences,
     /// Differences between etcd's database and the rollback database.
     pub rollback: Differences,
-    /// The time to convert and to load the snapshot.
+    /// The time taken to convert and load the snapshot.
     pub conversion: Duration,
     /// Peak memory use of this process at the end of the conversion, if the system reports it.
     pub memory_bytes: Option<u64>,
-    /// The used bytes of the store.
+    /// The number of bytes in use in etched's database.
     pub store_bytes: u64,
     /// Size of the rollback database.
     pub rollback_bytes: u64,
@@ -162,7 +163,7 @@ fn private_directory(plan: &Rehearsal) -> Result<tempfile::TempDir, Inconclusive
     directory.tempdir_in(&plan.work_dir).map_err(context(BAD_WORK))
 }
 
-/// The checked and locked files.
+/// The input files, validated and locked.
 struct Inputs {
     snapshot: Arc<EtcdDatabase>,
     copy: Arc<EtcdDatabase>,

@@ -17,8 +17,8 @@ const CERTIFICATES_MAX: usize = 100;
 const INSTALL: &str =
     "Install the current files on its machine; with etchedutl cluster, run its install.sh again.";
 
-// Without the placeholder, these commands would use the working directory's cluster directory, which may belong to
-// another cluster.
+// Without the `CLUSTER_FOLDER` placeholder, these commands would use the default cluster directory in the current
+// working directory, which may belong to another cluster.
 const RENEW: &str = "etchedutl cluster renew --dir CLUSTER_FOLDER";
 const LIST: &str = "etchedutl cluster list --dir CLUSTER_FOLDER";
 
@@ -46,7 +46,7 @@ fn certificates(probe: &Probe) -> BTreeSet<Certificate<'_>> {
         .collect()
 }
 
-/// The first expiry among a member's own certificates and its CAs.
+/// Returns the earliest expiry time among a member's own certificates and its CAs.
 pub(super) fn next_expiry(probe: &Probe) -> Option<i64> {
     certificates(probe).iter().find(|it| matches!(it.kind, "" | "ca")).map(|it| it.expiry)
 }
@@ -74,7 +74,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
             .into_iter()
             .filter(|it| it.expiry < facts.cluster.now + NOTICE)
         {
-            // All members report the same CAs and client certificates.
+            // Report each CA and client certificate only once, because all members report the same ones.
             if it.kind.is_empty() || named.insert((it.name, it.expiry)) {
                 findings.push(expires(facts, member, it));
             }
@@ -93,7 +93,8 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
         "ca" => format!("The certificate of the CA \"{name}\""),
         _ => format!("The certificate of the {port} \"{name}\""),
     };
-    // A certificate that lasts only hours is renewed automatically. Only the handshake reveals its total lifetime.
+    // A certificate that is valid for only a few hours is renewed automatically. Its total lifetime is available only
+    // from the TLS handshake.
     let is_short_lived = member.probe.certificate.as_ref().is_some_and(|shown| {
         !shown.is_near() && shown.time < now + NOTICE && expiry - now > (shown.time - now) / 2
     });
@@ -113,8 +114,8 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
         .advise("Renew it with the tool that has issued it, and install the new file.", command)
 }
 
-/// Reports a member whose certificate is older than those of other members. This is a warning only if most members were
-/// renewed together, because a member added later also has a newer certificate.
+/// Reports a member whose certificate is older than those of other members. The finding is a warning only if most
+/// certificates were renewed together, because a member that was added later also has a newer certificate.
 fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<Finding> {
     /// Maximum difference in seconds between the expiry times of certificates issued by one command.
     const SAME_COMMAND: i64 = 2;

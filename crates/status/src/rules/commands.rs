@@ -1,8 +1,8 @@
-//! The commands suggested by findings. Each one either reaches the cluster or machine that the finding is about, or
-//! fails.
+//! Builds the commands that findings suggest. Each command either reaches the cluster or machine that the finding is
+//! about, or fails.
 //!
-//! They avoid etcdctl's `--cluster`, because an advertised URL can lead to any server when the user connects through a
-//! tunnel.
+//! The commands avoid etcdctl's `--cluster`, because an advertised URL can lead to any server when the user connects
+//! through a tunnel.
 
 use std::net::IpAddr;
 
@@ -31,7 +31,8 @@ impl Facts<'_> {
             probe.header().is_some_and(|header| Some(header.cluster_id) == cluster.id)
                 && subject.is_none_or(|it| !it.probe.contradicts(probe))
         };
-        // Servers that were each started standalone have the same IDs, and the report includes only one of them.
+        // Prefer an endpoint that appears in the report. Servers that were each started standalone have the same IDs,
+        // and the report includes only one of them.
         let rank = |probe: &&Probe| {
             let is_at = |member: &Member| member.probe.url == probe.url;
             let is_reported = cluster.members.iter().any(is_at);
@@ -63,8 +64,9 @@ impl Facts<'_> {
         }
     }
 
-    /// Starts or restarts an unresponsive member, or returns `None` if that could act on another server. The command
-    /// uses the unit that is enabled on the machine, because the other one would start without the member's data.
+    /// Builds a command that starts or restarts an unresponsive member. Returns `None` if the command could affect
+    /// another server. The command uses whichever of the etched and etcd units is enabled on the machine, because the
+    /// other unit would start without the member's data.
     pub(super) fn systemctl(&self, member: &Member, verb: &str) -> Option<String> {
         let machine = Machine::of(member);
         let is_shared =
@@ -77,7 +79,8 @@ impl Facts<'_> {
     }
 }
 
-/// With no endpoints, returns a placeholder that makes the command fail. An empty value would select etcdctl's default.
+/// Joins the probes' URLs with commas. If there are none, returns a placeholder that makes the command fail, because an
+/// empty value would select etcdctl's default endpoint.
 fn endpoints<'p>(probes: impl IntoIterator<Item = &'p Probe>) -> String {
     let urls: Vec<&str> = probes.into_iter().map(|probe| &*probe.url).collect();
     if urls.is_empty() { "MEMBER_URL".to_owned() } else { urls.join(",") }

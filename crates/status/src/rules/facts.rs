@@ -33,8 +33,8 @@ impl<'c> Facts<'c> {
         self.voters(|state| !state.is_out()).len() < self.cluster.quorum()
     }
 
-    /// Whether the cluster commits entries, or `None` if unknown. A read proves that a quorum of processes works, but
-    /// not that their disks do.
+    /// Whether the cluster commits entries, or `None` if unknown. A linearizable read proves that a quorum of processes
+    /// is working, but not that their disks are.
     pub(super) fn commits(&self) -> Option<bool> {
         self.cluster.responding().next()?;
         let count = |wanted| self.voters(|state| state == wanted).len();

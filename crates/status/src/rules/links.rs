@@ -20,8 +20,8 @@ pub(super) fn cut_off(facts: &Facts<'_>, member: &Member) -> Finding {
     explain(facts, member, Finding { peer, ..finding }, facts.links(member))
 }
 
-/// Reports broken links between members that have no finding themselves. The member with more broken links is named
-/// first.
+/// Reports broken links between members that have no finding of their own. Of the two ends of a link, the member with
+/// more broken links is listed first.
 pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
     let mut members =
         facts.members(|it| matches!(it, State::Serving | State::Running | State::NoLeader));

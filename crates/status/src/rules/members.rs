@@ -1,5 +1,5 @@
-//! Reports one finding for each member that is not serving. A membership change is advised only if there is a quorum
-//! for it.
+//! Reports one finding for each member that is not serving. A membership change is advised only if the cluster has the
+//! quorum to commit it.
 
 use super::commands::{DISK_LOAD, on_machine};
 use super::facts::{Facts, sentences};
@@ -11,7 +11,7 @@ use crate::report::Severity::{Critical, Note, Warning};
 use crate::state::{State, gets_snapshot};
 use crate::text::{date, printable};
 
-/// How long a repair is still reported, in seconds.
+/// How long a completed repair continues to be reported, in seconds.
 const REPAIR_NOTICE: f64 = 86_400.0;
 
 pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
@@ -25,7 +25,7 @@ fn fault(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Finding
     let critical = |id, predicate| Finding::for_member(id, Critical, member, predicate);
     Some(match state {
         State::Serving | State::Running | State::Unseen | State::NoLeader => return None,
-        // The member is only waiting for the others.
+        // Report nothing, because this member is only waiting for the other members.
         State::Stalled | State::CutOff if facts.commits() == Some(false) && facts.lacks_quorum() => return None,
         State::CutOff => links::cut_off(facts, member),
         State::Down | State::Hangs | State::NotStarted if links::is_rejected(facts, member) => links::cut_off(facts, member),
@@ -69,7 +69,8 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
             "is listed, but has never joined the cluster",
             "Start it on its machine; a member that was added needs --initial-cluster-state existing. If it runs already, read \
              its log, and compare its --initial-cluster and --initial-cluster-token with those of the others.",
-            // The peer URL may be mistyped, and lead to a machine of another cluster.
+            // Suggest no systemctl command, because the peer URL may be mistyped and lead to a machine of another
+            // cluster.
             None,
         ),
         State::Hangs => (

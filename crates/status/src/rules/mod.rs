@@ -71,7 +71,8 @@ pub(crate) fn is_calm(cluster: &Cluster) -> bool {
         !probe.span().is_zero()
             && probe.local.times.iter().all(|time| *time < LOCAL_PAUSE)
             && probe.local.pauses(LOCAL_PAUSE).is_empty()
-            // The next heartbeat often lets TCP detect a loss before its retransmission timeout.
+            // Use the lower pause threshold for reads too, because the next heartbeat often lets TCP detect a lost
+            // packet before the retransmission timeout.
             && probe.reads.pauses(LOCAL_PAUSE).is_empty()
             && !packet_loss::has_lost_segments(probe)
             && !speed::may_have_slow_disk(probe)

@@ -15,7 +15,7 @@ const LOST_SHARE: f64 = 0.02;
 /// Minimum number of lost segments to report. Fewer losses may be coincidence.
 const LOST_MIN: f64 = 4.0;
 
-/// The segments between the leader and some followers, in both directions.
+/// Counts of the TCP segments exchanged between the leader and some followers, in both directions.
 struct Segments {
     sent: f64,
     lost: f64,
@@ -46,7 +46,7 @@ pub(super) fn findings(members: &[&Member], leader: Option<u64>) -> Vec<Finding>
     let link = |follower: &Member| Segments::between(leader, &[follower]);
     // A link between two etcd members has no counters at either end.
     let followers: Vec<_> = members.iter().copied().filter(|it| link(it).sent > 0.0).collect();
-    // If all links lose packets, blame the leader, since it is one end of each link.
+    // If all links lose packets, attribute the loss to the leader, which is one end of every link.
     let all = Segments::between(leader, &followers);
     let takes_part = |link: Segments| link.lost / link.sent > all.lost / all.sent / 4.0;
     if followers.len() > 1

@@ -57,7 +57,7 @@ fn no_quorum(facts: &Facts<'_>) -> Finding {
     let summary = format!(
         "The quorum is lost: {left} of {voters} voting members can work, but a quorum requires {quorum}."
     );
-    // Seen from the smaller side of a partition, the larger side is silent.
+    // From the minority side of a partition, the members of the majority appear unresponsive.
     let is_silent = |it: &&&Member| !it.responds() && it.probe.failure != Some(Failure::Refused);
     let partition = match out.iter().filter(is_silent).count() >= quorum {
         true => {
@@ -111,7 +111,8 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
     })
 }
 
-/// Whether this server lists a peer URL of the cluster. Through a tunnel, a member's client URL can lead to any server.
+/// Whether this server's member list contains a peer URL of the cluster. This check is needed because, through a
+/// tunnel, a member's client URL can lead to any server.
 fn shares_peer_url(facts: &Facts<'_>, probe: &Probe) -> bool {
     let mut urls = probe.list.iter().flat_map(|list| &list.members).flat_map(|it| &it.peer_ur_ls);
     urls.any(|url| facts.cluster.members.iter().any(|it| it.listed.peer_ur_ls.contains(url)))
@@ -176,8 +177,8 @@ fn different_lists(facts: &Facts<'_>) -> Option<Finding> {
     })
 }
 
-/// Reports a non-member endpoint that returned no member list, which [`separate_clusters`] cannot detect. The server
-/// may have been removed, or may never have had a quorum.
+/// Reports an endpoint that is not a member and returned no member list. [`separate_clusters`] cannot detect this case.
+/// The server may have been removed, or may never have had a quorum.
 fn foreign_endpoint(facts: &Facts<'_>, probe: &Probe) -> Option<Finding> {
     let id =
         probe.member_id().filter(|_| probe.is_given && probe.responds() && probe.list.is_none())?;

@@ -13,7 +13,7 @@ const FREE_BYTES_MIN: u64 = 500_000_000;
 /// An uncompacted history is reported once it reaches this share of the quota, or this many revisions.
 const HISTORY_SHARE_MAX: f64 = 0.25;
 const HISTORY_REVISIONS_MAX: f64 = 100_000.0;
-/// Compaction is assumed to run regularly for this many seconds after the last one.
+/// Compaction is assumed to run regularly if the last compaction was within this many seconds.
 const COMPACTED_RECENTLY: f64 = 86_400.0;
 
 pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
@@ -38,7 +38,8 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
     facts.cluster.alarms().into_iter().filter_map(finding).collect()
 }
 
-/// Hashes are comparable only at one revision, so the command uses the highest one that all members have.
+/// Builds the command that compares the members' hashes. Hashes are comparable only at the same revision, so it uses
+/// the highest revision that all members have reached.
 fn compare_command(facts: &Facts<'_>, witness: &Member) -> String {
     let headers = facts.cluster.members.iter().filter_map(|it| it.status()?.header.as_ref());
     let revision = headers.map(|header| header.revision).min();
@@ -46,14 +47,15 @@ fn compare_command(facts: &Facts<'_>, witness: &Member) -> String {
     facts.at_all_members(witness, &format!("etcdctl endpoint hashkv --rev {revision}"))
 }
 
-/// Completes the finding for a NOSPACE alarm. `witness` is the member that raised it, or another member if that one
-/// returned no status.
+/// Completes the finding for a NOSPACE alarm. `witness` is the member that raised the alarm or, if that member returned
+/// no status, another member.
 fn no_space(facts: &Facts<'_>, finding: Finding, member: &Member, witness: &Member) -> Finding {
-    const BELOW: &str = "The store is well below this quota. Check the free space and the quota on that member's machine.";
-    const DISARM: &str = "The store is well below this quota, but etcd keeps the alarm until it is disarmed. Check the free \
+    const BELOW: &str = "The database is well below this quota. Check the free space and the quota on that member's machine.";
+    const DISARM: &str = "The database is well below this quota, but etcd keeps the alarm until it is disarmed. Check the free \
                           space and the quota on that member's machine, and then disarm it.";
     let probe = &witness.probe;
-    // etched clears the alarm automatically. etcdctl disarms all alarms at once, including CORRUPT.
+    // Suggest disarming only for etcd, because etched clears the alarm automatically. Also require that all alarms are
+    // NOSPACE, because etcdctl disarms all alarms at once, including CORRUPT.
     let disarms =
         !probe.is_etched() && facts.cluster.alarms().iter().all(|(_, name)| name == "NOSPACE");
     let is_below_quota = probe.quota_bytes().is_some() && share(probe) < QUOTA_SHARE_MAX;
@@ -84,8 +86,8 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
                 .advise("Free or enlarge the volume on its machine. A member with a full disk stops serving.", on_machine(member, "df -h")),
         );
     }
-    // Report only the fullest member, since all hold the same data. Skip this without a quorum, which a compaction
-    // needs.
+    // Report only the fullest member, since all members hold the same data. Report nothing without a quorum, because a
+    // compaction requires one.
     let fullest = cluster.responding().max_by(|a, b| share(&a.probe).total_cmp(&share(&b.probe)));
     let Some(member) = fullest.filter(|_| facts.commits() != Some(false)) else { return findings };
     if share(&member.probe) > QUOTA_SHARE_MAX && cluster.alarms().is_empty() {
@@ -171,8 +173,8 @@ fn shrink(facts: &Facts<'_>, member: &Member, ending: &str) -> (&'static str, St
         return (RAISE, facts.at_all_members(member, "etcdctl endpoint status -w table"));
     }
     let in_use = member.status().map(|status| status.db_size_in_use as f64);
-    // etcd also counts the free pages of its database file. If less than half of the quota is in use, the history can
-    // be kept.
+    // etcd counts the free pages of its database file towards the quota. If less than half of the quota is actually in
+    // use, defragmenting is enough and the history can be kept.
     let has_free_pages = !probe.is_etched()
         && in_use.zip(probe.quota_bytes()).is_some_and(|(used, quota)| used < quota as f64 / 2.0);
     let history =

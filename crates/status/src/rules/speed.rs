@@ -52,7 +52,8 @@ pub(super) fn may_have_slow_disk(probe: &Probe) -> bool {
             > SLOW_SYNC_SECONDS
 }
 
-/// Reports a member that is slow itself. etcd's `Status` call can wait for its disk, so slow syncs explain its pauses.
+/// Reports a member that is itself slow. etcd's `Status` call can block on the disk, so for etcd, slow fsyncs are
+/// checked first as the cause of any pauses.
 fn slowness(member: &Member, all: &[&Member]) -> Option<Finding> {
     let pausing = || starved(member).or_else(|| late_ticks(member, all));
     match member.probe.is_etched() {
@@ -73,13 +74,13 @@ fn slow_disk(member: &Member) -> Option<Finding> {
 /// Describes the pauses in these calls, if they add up to at least half of the observation time.
 fn pauses(probe: &Probe, calls: &Calls, margin: Duration) -> Option<String> {
     let pauses = calls.pauses(margin);
-    // Require fewer pauses if no read completes, since only a few such long pauses fit into one observation.
+    // Require fewer pauses if no read completes. The pauses are then so long that only a few fit into one observation.
     let needed = if probe.reads.succeed() { PAUSES_MIN } else { 2 };
     (pauses.len() >= needed && fills(probe, pauses.iter().sum(), 2))
         .then(|| describe(probe, &pauses))
 }
 
-/// Whether `time`, less the delay of this process, is at least `1 / parts` of the observation.
+/// Whether `time`, minus the delay of this process, is at least `1 / parts` of the observation time.
 fn fills(probe: &Probe, time: Duration, parts: u32) -> bool {
     time >= probe.own_delay + (probe.age + probe.own_delay) / parts
 }
@@ -101,12 +102,13 @@ fn starved(member: &Member) -> Option<Finding> {
     Some(slow_member(member, format!("Requests that involve no other member {pauses}.{disk}")))
 }
 
-/// etched measures its own timer delay, which reveals CPU starvation even if all calls are uniformly slow or none
-/// completes.
+/// Reports a member whose timers fire late. etched measures this delay itself, which reveals CPU starvation even if all
+/// calls are uniformly slow or no call completes.
 fn late_ticks(member: &Member, all: &[&Member]) -> Option<Finding> {
     let delay = |member: &Member| member.probe.value("etched_recent_tick_delay_seconds");
     let seconds = delay(member).filter(|seconds| *seconds > LATE_TICK_SECONDS)?;
-    // The metric covers about two seconds. A burst of load of that length delays all members.
+    // Report the member only if another member is much less delayed. The metric covers about two seconds, and a burst
+    // of load of that length delays all members.
     let stands_out = all.iter().any(|other| delay(other).unwrap_or(0.0) < seconds / 4.0);
     stands_out.then(|| slow_member(member, format!("Its timers fire {} late.", millis(seconds))))
 }
@@ -126,7 +128,7 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     let serving = facts.voters(|state| state == State::Serving).into_iter();
     let (leader, followers): (Vec<_>, Vec<_>) =
         serving.partition(|it| facts.cluster.leader() == Some(it.id()));
-    // With one follower, nothing shows which end of its link is slow.
+    // With only one follower, there is no way to tell which end of the link is slow.
     if followers.len() < 2 {
         return Vec::new();
     }
@@ -143,7 +145,7 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     let Some(leader) = leader.first().filter(|_| followers.iter().all(|it| count(it) > 0)) else {
         return followers.iter().filter(|it| is_slow(it)).map(|it| slow_link(it, it)).collect();
     };
-    // The leader is the common end of all links, so the pauses of its followers count together.
+    // The leader is one end of every link, so the pauses of all followers are added up when judging the leader.
     let is_leader_slow = followers.iter().any(|it| is_slow(it))
         || followers.iter().any(|it| count(it) > 1)
             && fills(&leader.probe, followers.iter().map(|it| excess(it)).sum(), 8);
@@ -151,8 +153,8 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     worst.map(|follower| slow_link(leader, follower)).into_iter().collect()
 }
 
-/// Returns the number and total duration of pauses in the member's linearizable reads, minus those in its `Status`
-/// calls.
+/// Returns the number and total duration of the pauses in the member's linearizable reads, after subtracting the pauses
+/// in its `Status` calls.
 fn link_pauses(member: &Member) -> (usize, Duration) {
     let [reads, local] = [&member.probe.reads, &member.probe.local].map(|it| it.pauses(READ_PAUSE));
     let longer = reads.iter().sum::<Duration>().saturating_sub(local.iter().sum());
@@ -172,7 +174,7 @@ fn slow_link(member: &Member, follower: &Member) -> Finding {
 /// Returns the busiest client's address, requests per second and bytes per second. etcd reports only totals for all
 /// clients.
 fn busiest(probe: &Probe) -> Option<(String, f64, f64)> {
-    /// A member tracks up to 200 addresses.
+    /// Maximum number of clients considered. A member tracks up to 200 client addresses.
     const CLIENTS_MAX: usize = 256;
     let seconds = Some(probe.span().as_secs_f64()).filter(|seconds| *seconds > 0.0)?;
     if !probe.is_etched() {

@@ -55,7 +55,7 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
     essential.chain(without_metrics(facts)).chain(optional.into_iter().flatten()).collect()
 }
 
-/// Whether the member serves at a port that has no metrics by design, as with `--listen-client-http-urls`.
+/// Whether the member is serving on a port that deliberately provides no metrics, as with `--listen-client-http-urls`.
 fn serves_only_grpc(member: &Member, state: State<'_>) -> bool {
     state == State::Serving && member.probe.scrape().is_none() && member.probe.rejects_scrapes
 }

@@ -15,7 +15,7 @@ use crate::text::printable;
 const DRIFT_SECONDS_MAX: f64 = 1.0;
 /// The fraction of the file descriptor limit at which a member is reported. Matches etcd's log warning.
 const OPEN_FILES_SHARE_MAX: f64 = 0.8;
-/// Number of file descriptors that etched reserves for its store.
+/// Number of file descriptors that etched reserves for its database.
 const RESERVED_FILES: f64 = 150.0;
 /// For each minor etcd release, the first patch release that rejects the same transactions as etched.
 const ADVISED_RELEASES: [(&str, u32); 2] = [("3.5", 33), ("3.6", 14)];
@@ -34,7 +34,8 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Reports clock drift relative to the member that most others agree with. The local clock is used only to break ties.
+/// Reports clock drift relative to the member whose clock agrees with the most other members. The local clock is used
+/// only to break ties.
 fn clocks(facts: &Facts<'_>) -> Vec<Finding> {
     let all: Vec<(&Member, ClockOffset)> =
         facts.cluster.responding().filter_map(|it| Some((it, it.probe.clock?))).collect();
@@ -58,7 +59,7 @@ fn clocks(facts: &Facts<'_>) -> Vec<Finding> {
     differing(usual).map(finding).collect()
 }
 
-/// The minor release and the patch of a member's version.
+/// Returns the minor release and the patch number of a member's version.
 fn release(member: &Member) -> Option<(&str, u32)> {
     let (minor, patch) = member.status()?.version.split(['-', '+']).next()?.rsplit_once('.')?;
     Some((minor, patch.parse().ok()?))
@@ -122,7 +123,8 @@ fn downgrade(facts: &Facts<'_>) -> Option<Finding> {
 fn open_files(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let open = member.probe.value("process_open_fds")?;
     let limit = member.probe.value("process_max_fds").filter(|limit| *limit > 0.0)?;
-    // For its store, peers and metrics, etched reserves up to 9/16 of a small limit, and an eighth of a large one.
+    // etched reserves file descriptors for its database, peers and metrics: up to 9/16 of a small limit, and an eighth
+    // of a large limit.
     let usable = match member.probe.is_etched() {
         true => (limit * 7.0 / 16.0).max(limit * 7.0 / 8.0 - RESERVED_FILES),
         false => limit,
@@ -150,8 +152,8 @@ fn dropped_audit_lines(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     })
 }
 
-/// Reports requests that were rejected by a limit. This is only a note, because limiting one client protects the
-/// others.
+/// Reports requests that were rejected by a limit. The severity is only `Note`, because limiting one client protects
+/// the other clients.
 fn refused_requests(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let refused =
         member.probe.growth("grpc_server_handled_total", ("grpc_code", REFUSED_FOR_A_LIMIT));
@@ -189,9 +191,9 @@ fn slow_watchers(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     })
 }
 
-/// Reports a setting that the member warns about. These are only notes, because each may be intentional: a member
-/// recovered on its own often keeps its former flags. `listen-peer-urls` is left to the link rules, because a proxy may
-/// forward the peer URL to a loopback port.
+/// Reports a setting that the member warns about. The severity is only `Note`, because each of these settings may be
+/// intentional. For example, a member that was recovered as a single-member cluster often keeps its former flags.
+/// `listen-peer-urls` is left to the link rules, because a proxy may forward the peer URL to a loopback port.
 fn setting(facts: &Facts<'_>, member: &Member, name: &str) -> Option<Finding> {
     let finding = match name {
         "initial-cluster" => Finding::for_member("setting-ignored", Note, member, "is a cluster of its own")
