@@ -1,4 +1,4 @@
-//! The project's own commands, as a program.
+//! The executable for the project's development commands.
 
 use std::process::ExitCode;
 

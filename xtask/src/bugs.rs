@@ -1,4 +1,5 @@
-//! `cargo xtask bugs [--members | --gate] [NAME...]`: checks that the tests find known bugs. `xtask/bugs` does the work.
+//! `cargo xtask bugs [--members | --gate] [NAME...]`: checks that the tests find known bugs. `xtask/bugs` does the
+//! work.
 
 use std::process::Command;
 
@@ -12,7 +13,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     tools::run(program(arguments))
 }
 
-/// Builds the command. It is passed the gate's test commands, so that it needs no copy that could go stale.
+/// Builds the command. The test commands of the CI gate are passed to the program, so that it needs no copy of them
+/// that could go stale.
 pub(crate) fn program(arguments: &[String]) -> Command {
     let words = |command: &Command| -> Value {
         let words = std::iter::once(command.get_program()).chain(command.get_args());

@@ -61,8 +61,8 @@ fn generate(root: &Path) -> Result<(), String> {
         .map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Generates the services outside the proto crate. Nearly every other crate depends on that crate, so it must compile
-/// quickly.
+/// Generates the services outside the proto crate. Nearly every other crate depends on the proto crate, so it must
+/// compile quickly.
 fn generate_services(mut descriptors: FileDescriptorSet, out: &Path) -> std::io::Result<()> {
     let mut packages = BTreeSet::new();
     for file in &mut descriptors.file {

@@ -32,7 +32,7 @@ mod tests {
     fn has_python(test: &str) -> bool {
         let is_there = tools::require(&[&tools::PYTHON]).is_ok();
         if !is_there {
-            // The harness would hide what `println!` prints.
+            // Write to stdout directly, because the test harness captures the output of `println!`.
             let report = format!("\n--- SKIP: {test}: [needs python3]\n");
             std::io::stdout().write_all(report.as_bytes()).expect("an open output");
         }

@@ -1,4 +1,4 @@
-//! `cargo xtask sim [--minutes N | --seeds N]`: simulated clusters with faults, for longer than the gate runs them.
+//! `cargo xtask sim [--minutes N | --seeds N]`: simulates clusters with faults, for longer than the CI gate does.
 //!
 //! These are the gate's simulation tests, built with optimisation, debug assertions and overflow checks. A failure
 //! prints its seed. To reproduce it, run `ETCHED_SEED=... cargo test -p etched-sim --test whole_members simulated`.

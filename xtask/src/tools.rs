@@ -42,7 +42,8 @@ pub(crate) const GIT: Tool = Tool {
     probe: &["git", "rev-parse", "--git-dir"],
     advice: "run this in a clone, with git installed: `apt-get install git` or `dnf install git`",
 };
-/// The Go toolchain, for etcd and its clients. Since version 1.21, it fetches the version that the module asks for.
+/// The Go toolchain, for etcd and its clients. Since version 1.21, Go downloads the toolchain version that the module
+/// requires.
 pub(crate) const GO: Tool = Tool {
     probe: &["go", "-C", "compat-tests", "list", "-m"],
     advice: "install Go 1.26: `snap install go --classic`, `dnf install golang`, or see https://go.dev/dl",

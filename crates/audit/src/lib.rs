@@ -1,7 +1,7 @@
 //! The audit log: one JSON line for each write, rejected request, login and lease expiry.
 //!
 //! ```text
-//! end of a call ──> subject: its keys and names ──┐
+//! end of a call ──> subject: keys and names ──────┐
 //!                                                 ├──> line ──> queue ──> thread ──> output
 //! apply ──> revocations: who requested it ────────┘
 //! ```
@@ -35,11 +35,11 @@ pub use subject::is_always_logged;
 
 /// Maximum number of deleted keys per line. Larger deletions span several lines.
 const LINE_KEYS_MAX: usize = 500;
-/// Maximum number of keys listed for a [`Deletion`]. More would fill the queue, so the line gives an enclosing range
-/// instead.
+/// Maximum number of keys listed for a [`Deletion`]. More keys would fill the queue, so a larger deletion is logged as
+/// an enclosing range.
 const DELETED_KEYS_MAX: usize = 10_000;
 
-/// A revision that may have deleted keys, and whose request this process did not receive from a client.
+/// A revision that may have deleted keys, caused by a request that this process did not receive from a client.
 #[derive(Debug, Clone, Default)]
 pub struct Deletion {
     /// The store revision after the deletion.
@@ -61,9 +61,9 @@ pub const fn is_proposer(member_id: u64, request: u64) -> bool {
 /// The sender of a call.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// The user of the token, or the common name of the certificate. Empty if there is neither.
+    /// The token's user, or the certificate's common name. Empty if there is neither.
     pub user: String,
-    /// None for a unix socket.
+    /// The client's address, or `None` for a unix socket.
     pub address: Option<SocketAddr>,
 }
 
@@ -124,7 +124,7 @@ impl Audit {
         if let Some(lease) = request.and_then(|request| subject::revoked_lease(method, request)) {
             self.0.revocations.remove_call(lease, origin);
             if response.is_some() {
-                // Apply has already logged this call, including its keys.
+                // This call and its keys were already logged when the revocation was applied.
                 return;
             }
         }

@@ -11,8 +11,8 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::line::{FieldValue, Line};
 
-/// Maximum size of the queue in bytes. Further lines are dropped. The batch being written may take up the same amount
-/// again.
+/// Maximum size of the queue in bytes. Further lines are dropped. The batch that is being written is not counted, and
+/// can be equally large.
 pub(crate) const WAITING_BYTES_MAX: usize = 8 << 20;
 /// How long to collect further lines before writing a batch.
 const LINGER: Duration = Duration::from_millis(100);

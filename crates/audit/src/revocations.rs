@@ -1,5 +1,5 @@
-//! Tracks why a lease is revoked. Only apply knows which keys a revocation deletes, but the raft entry does not
-//! distinguish a client's call from an expiry.
+//! Tracks why a lease is revoked. The keys that a revocation deletes are known only when its raft entry is applied, but
+//! that entry does not distinguish a client's call from an expiry.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -14,7 +14,8 @@ const EXPIRIES_MAX: usize = 100_000;
 pub(crate) enum Cause {
     Expiry,
     Call(Origin),
-    /// The call has already ended, or the member has restarted. The raft entry may still name the user.
+    /// The cause is unknown, because the call has already ended or the member has restarted. The raft entry may still
+    /// identify the user.
     Unknown(Origin),
 }
 
@@ -55,7 +56,7 @@ impl Revocations {
     pub(crate) fn cause(&self, request: u64, user: &str, lease: i64) -> Cause {
         let mut expiries = self.expiries.lock();
         if expiries.remove(&request) {
-            // Expiries are applied in id order, so any earlier ones were lost or found no lease to revoke.
+            // Expiries are applied in request ID order, so any earlier expiries were lost or found no lease to revoke.
             *expiries = expiries.split_off(&request);
             return Cause::Expiry;
         }

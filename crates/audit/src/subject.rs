@@ -167,7 +167,8 @@ impl Subject {
         })
     }
 
-    /// Describes a transaction. If it has a response, lists the writes that it made, or its compares if it made none.
+    /// Describes a transaction. If there is a response, lists the writes that the transaction made, or its comparisons
+    /// if it made no writes.
     fn describe_txn(mut self, call: &Call<'_>) -> Option<Self> {
         let decoded = txn::decode(call.request.clone()).ok();
         let txn = decoded.or_else(|| txn::decode(call.normalized_request()?).ok())?;
@@ -240,7 +241,7 @@ impl Subject {
     }
 
     fn describe_auth(self, call: &Call<'_>) -> Option<Self> {
-        // Several request types are decoded as this one, because each has the name as its first field.
+        // Several request types can be decoded as `AuthUserGetRequest`, because each has the name as its first field.
         let first_name = || Some(call.request::<pb::AuthUserGetRequest>()?.name);
         Some(match method_name(call.method) {
             "Authenticate" => Self { login: first_name(), ..self },

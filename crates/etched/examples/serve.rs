@@ -1,4 +1,5 @@
-//! The server, for `cargo serve`. Cargo builds an example with the features of the tests, so the two share one build.
+//! The server, for `cargo serve`. Cargo builds examples with the same features as tests, so this example and the tests
+//! share one build.
 
 use std::process::ExitCode;
 

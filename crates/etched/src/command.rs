@@ -1,9 +1,9 @@
-//! Reads the arguments of the command, and decides whether it prints a text, refuses them, or starts a server.
+//! Parses the command line, and decides whether to print a text, reject the arguments, or start a server.
 //!
 //! ```text
-//! flags ──> other words ──> --version ──> config file or environment ──> settings of the log ──> all settings ──> start
+//! flags ──> positional arguments ──> --version ──> config file or environment ──> logging ──> all settings ──> start
 //! ```
-//! The steps have etcd's order, so that etched reports the same mistake as etcd when there are several.
+//! The steps run in the same order as in etcd, so that both report the same error if there are several mistakes.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -182,7 +182,7 @@ fn translate_old_settings(mut values: Values) -> Result<Values, Failure> {
     Ok(values)
 }
 
-/// Checks that this machine supports the flag `name`, for flags that depend on the machine.
+/// Checks that this machine supports the flag `name`. Only a few flags depend on the machine.
 fn try_setting(name: &str, values: &Values) -> Result<(), String> {
     match name {
         "memory-mlock" if values.bool(name) => etched_server::try_memory_lock(),

@@ -50,7 +50,7 @@ pub(crate) fn platform() -> (&'static str, &'static str) {
     (if cfg!(target_os = "macos") { "darwin" } else { std::env::consts::OS }, arch)
 }
 
-/// The list of flags in groups; goes to stdout.
+/// Returns the grouped list of flags, which `--help` prints to stdout.
 pub fn flags() -> String {
     let mut text = String::new();
     for (group, flags) in GROUPS {
@@ -75,7 +75,7 @@ pub fn version() -> String {
     )
 }
 
-/// The title of a group; none for flags that help does not show.
+/// Returns the title of a group, or `None` for a group that the help text omits.
 pub(crate) fn title(group: Group) -> Option<&'static str> {
     Some(match group {
         Group::General => "General",

@@ -1,7 +1,7 @@
 //! The `etched` command: reads the settings with `etched_config`, opens the log, and starts the server.
 //!
-//! The exit codes are etcd's: 0 for help and version, 2 for an argument that does not parse, and 1 for any other failure
-//! to start. `proxies` implements the subcommands `gateway` and `grpc-proxy`, which have their own flags.
+//! The exit codes are etcd's: 0 for help and version, 2 for an argument that does not parse, and 1 for any other
+//! failure to start. `proxies` implements the subcommands `gateway` and `grpc-proxy`, which have their own flags.
 
 pub mod banner;
 pub mod command;

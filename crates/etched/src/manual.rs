@@ -1,4 +1,4 @@
-//! The manual page of the server, made from the table of flags. `etched man` prints it, and packages install it.
+//! The server's manual page, generated from the flag table. `etched man` prints it, and packages install it.
 
 use etched_cli::manual::Page;
 

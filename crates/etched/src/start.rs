@@ -16,7 +16,7 @@ use etched_logging::AuditOptions;
 
 /// Runs a server until it stops. A startup or runtime failure is logged as one line, and yields exit code 1.
 pub fn start(mut settings: Settings) -> ExitCode {
-    // A member that has data loads its membership from there, and ignores the bootstrap settings.
+    // A member that has data loads the membership from its data directory, and ignores the bootstrap settings.
     if !has_log(&settings.config.paths().wal)
         && let Err(reason) =
             find_by_dns(&mut settings).and_then(|()| bootstrap::initial_cluster(&settings))

@@ -64,7 +64,7 @@ fn help_goes_to_stdout_and_the_usage_to_stderr() {
 
 #[test]
 fn a_negative_retention_is_refused() {
-    // etcd crashes with a nil pointer dereference.
+    // In this case, etcd crashes with a nil pointer dereference.
     let output = run(&["--auto-compaction-retention=-5m"], &[]);
     assert_eq!(output.status.code(), Some(1));
     let log = log(&output);

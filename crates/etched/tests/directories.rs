@@ -207,7 +207,7 @@ fn long_work_shows_a_bar_on_a_terminal_and_nowhere_else() {
         "migrate --check --data-dir etcd",
     ] {
         let Some(shown) = on_terminal(&directory, line) else {
-            // The harness would hide what `println!` prints.
+            // Write to stdout directly, because the test harness captures the output of `println!`.
             let report = b"\n--- SKIP: long_work_shows_a_bar_on_a_terminal: [needs script]\n";
             std::io::stdout().write_all(report).unwrap();
             break;

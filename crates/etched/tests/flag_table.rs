@@ -74,7 +74,8 @@ fn every_flag_has_the_type_the_default_and_the_key_of_etcd() {
 
 #[test]
 fn every_flag_has_the_variable_of_etcd() {
-    // `--version` has a variable by the naming rule, but it is removed from the environment. Dots in names are kept.
+    // The naming rule gives `--version` a variable too, but that variable is removed from the environment. Dots in flag
+    // names are preserved.
     for fact in facts().iter().filter(|fact| fact.variable.starts_with("ETCD_")) {
         assert_eq!(flags::find(fact.name).unwrap().variable(), fact.variable);
     }

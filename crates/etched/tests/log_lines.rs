@@ -1,4 +1,4 @@
-//! What an event looks like in the log.
+//! Tests how events are formatted in the log.
 
 use std::fs;
 

@@ -13,7 +13,7 @@ use super::server::Server;
 pub(super) struct Part {
     pub(super) name: String,
     pub(super) operations: f64,
-    /// The number of losses, if the load counts them. `why` is the reason for the first one.
+    /// The number of losses, if the load counts them. `why` is the reason for the first loss.
     pub(super) lost: f64,
     pub(super) why: String,
     pub(super) seconds: f64,
@@ -89,7 +89,7 @@ pub(super) fn run(program: &Path, server: &Server, arguments: &[String]) -> Resu
     run_at(program, &server.endpoint, &[&flags, arguments].concat())
 }
 
-/// Like `run`, for the given endpoints. No process is monitored unless a flag names one.
+/// Like `run`, for the given endpoints. No process is monitored unless a flag specifies a process ID.
 pub(super) fn run_at(
     program: &Path,
     endpoint: &str,

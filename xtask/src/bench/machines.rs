@@ -1,4 +1,5 @@
-//! `cargo xtask bench cloud` and `bench largest`: run `compat-tests/bench/machines`, which checks the flags and prints a table.
+//! `cargo xtask bench cloud` and `bench largest`: run `compat-tests/bench/machines`, which validates the flags and
+//! prints a table.
 
 use std::process::Command;
 

@@ -7,7 +7,7 @@
 //! bench clients [--short] [--clients N] [--only TEXT] ...      many clients, watchers and leases, on 1 and 3 members
 //! bench calls [--only REGEX]       measures each call at two sizes, and lists the worst first
 //! bench cloud|largest [--scale X] [--rate X] [--seconds N] [--directory PATH] [--without-etcd]
-//!                                  a throttled disk, or a 30 GB store
+//!                                  a throttled disk, or a 30 GB database
 //! bench page [--short]             measures everything in docs/PERFORMANCE.md, and fills its tables
 //! bench headline [--short]         runs only the Kubernetes load, and fills its table
 //! bench --write SCENARIO...        runs these scenarios, and fills their table rows
@@ -15,14 +15,14 @@
 //!
 //! build etcd, benchmark and load (Go module) and etched
 //!   └─> each round, each group, etcd then etched (the next round etched then etcd):
-//!         load the store ──> each scenario: figures ──> table, JSON, documents
+//!         load the data ──> each scenario: figures ──> table, JSON, documents
 //! ```
 //! Both servers run one at a time on loopback, with default settings and fsync enabled. Each group starts with an empty
 //! directory under the target directory. Ratios always compare results from the same run. A failed scenario is reported
 //! and the others continue; the command then fails at the end.
 //!
-//! In the many-clients benchmarks, both servers run at once and take turns at each load. There, a lost lease, event or
-//! request is also a failure, as is a result far behind etcd's.
+//! In the many-clients benchmarks, both servers run at once and alternate for each load. In those benchmarks, a lost
+//! lease, event or request is also a failure, as is a result far behind etcd's.
 
 mod calls;
 mod load;
@@ -107,7 +107,7 @@ impl Bench {
     fn rounds(&mut self) -> Result<(), String> {
         for round in 0..self.options.scale.rounds {
             // etcd goes first in the first round, because its maximum throughput sets the rates for both servers. The
-            // order then alternates, so that neither server always gets the warmer machine.
+            // order then alternates, so that neither server always benefits from a warmed-up machine.
             let order = if round % 2 == 0 { [1, 0] } else { [0, 1] };
             for group in &GROUPS {
                 let chosen = self.options.chosen(group, round);
@@ -130,14 +130,14 @@ impl Bench {
         Ok(())
     }
 
-    /// Runs the `--before` command ahead of each server's turn, for example to wait until the machine is idle.
+    /// Runs the `--before` command before each server's run, for example to wait until the machine is idle.
     fn wait(&self) -> Result<(), String> {
         let before = self.options.before.as_ref();
         before.map_or(Ok(()), |command| tools::run(Command::new(command)))
     }
 
-    /// Runs some scenarios of a group on one server, and returns the store that they leave. The store is loaded before
-    /// the first scenario, and again after a failure.
+    /// Runs some scenarios of a group on one server, and returns the resulting `Store`. The group's data is loaded
+    /// before the first scenario, and again after a failure.
     fn turn(
         &mut self,
         group: &Group,

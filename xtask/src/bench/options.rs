@@ -12,7 +12,7 @@ const MANY_CLIENTS: &str = "clients";
 const PAGE: &str = "page";
 /// Selects only the first table of the performance page.
 const HEADLINE: &str = "headline";
-/// Writes the figures of the named loads to the page.
+/// Writes the figures of the selected scenarios to the performance page.
 const WRITE: &str = "--write";
 /// Measures etched alone, for figures that need no ratio.
 pub(super) const WITHOUT_ETCD: &str = "--without-etcd";

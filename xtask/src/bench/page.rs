@@ -1,7 +1,7 @@
 //! `cargo xtask bench page`: one run that fills all tables of `docs/PERFORMANCE.md`.
 //!
 //! ```text
-//! LISTS, GRIDS ──> which scenarios run ──> Table ──> text between the marks `<!-- table NAME -->` of the page
+//! LISTS, GRIDS ──> which scenarios run ──> Table ──> text between the markers `<!-- table NAME -->` of the page
 //! ```
 //! To show another figure, add it here; the run then measures it.
 
@@ -13,7 +13,7 @@ use super::table::{SERVERS, Table, markdown, shown};
 
 pub(super) const DOCUMENT: &str = "docs/PERFORMANCE.md";
 
-/// These groups are quick, so they run in every round. The others run only in the first round.
+/// These groups are quick, so they run in every round. All other groups run only in the first round.
 const REPEATED: [&str; 3] = [HEADLINE, "start", "small"];
 
 /// The name of the page's first table, and of the scenario that fills it.

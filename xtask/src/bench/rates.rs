@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// The fraction of etcd's maximum. At saturation, latency mostly reflects the queue length; far below it, latency
-/// reveals little.
+/// The fraction of etcd's maximum throughput. At saturation, latency mostly reflects the queue length. Far below
+/// saturation, latency reveals little.
 const PART_OF_MAXIMUM: f64 = 0.7;
 
 /// The request rate for each scenario. etcd's first round determines the rate, which both servers then use in every

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-/// The startup timeout. Taking over ten million keys from etcd takes minutes.
+/// The startup timeout. Converting ten million keys from etcd's format takes minutes.
 const START_LIMIT: Duration = Duration::from_secs(900);
 /// The interval for polling a starting server.
 const READY_POLL: Duration = Duration::from_millis(1);

@@ -62,7 +62,7 @@ impl Trace {
 /// argument.
 fn begun(line: &str, at: usize) -> Option<Call> {
     let (name, arguments) = line.split_once('(')?;
-    // A connection contains `->`, so look for the `>` that ends the argument.
+    // The description of a connection contains `->`, so look specifically for the `>` that ends the argument.
     let (_, file) = arguments.split_once('<')?;
     let end = file.find(">,").or_else(|| file.find(">)")).or_else(|| file.find("> <unf"))?;
     Some(Call {

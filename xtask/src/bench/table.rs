@@ -51,7 +51,8 @@ impl Table {
                     target: target.copied(),
                     rounds: [Vec::new(), Vec::new()],
                 };
-                // Keep a figure that only the second server reports next to the other rows of its scenario.
+                // If only the second server reports a figure, insert its row next to the other rows of the same
+                // scenario.
                 let before = self.rows.iter().rposition(|row| row.scenario == scenario.name);
                 let at = before.map_or(self.rows.len(), |before| before + 1);
                 self.rows.insert(at, row);

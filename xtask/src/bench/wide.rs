@@ -43,7 +43,7 @@ pub(super) fn lines(table: &Table) -> Vec<String> {
     aligned(&rows)
 }
 
-/// Returns the row's verdict, but draws no conclusion if etcd dropped part of the load and so did less work.
+/// Returns the row's verdict. Draws no conclusion if etcd dropped part of the load, because etcd then did less work.
 pub(super) fn verdict(table: &Table, row: &Row) -> Option<TargetOutcome> {
     let verdict = row.verdict(table.full)?;
     let (figure, part) = row.figure.split_once(OF_PART).unwrap_or((&row.figure, ""));

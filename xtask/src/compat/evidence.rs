@@ -1,4 +1,4 @@
-//! Indexes the tests, and checks that the tests listed in a row support the row's claim.
+//! Indexes the tests, and checks that the tests listed in a row of the compatibility tables support the row's claim.
 
 use std::collections::HashMap;
 
@@ -50,8 +50,8 @@ impl Tests {
     }
 }
 
-/// Returns each test in a file, with its source and that of the items it refers to. Items in other files are excluded,
-/// because many tests share them.
+/// Returns each test in a file, with its source and the source of the items that it refers to. Items in other files are
+/// excluded, because many tests share them.
 fn tests_of(file: &TextFile, items: &[Item<'_>]) -> Vec<(String, String)> {
     if file.path == "compat-tests/long/common/cases.txt" {
         let passed = file.text.lines().filter_map(|line| line.strip_prefix("pass "));

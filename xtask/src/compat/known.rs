@@ -1,5 +1,5 @@
-//! Finds the parts of etcd's interface that the sources define. Each part must have a row, and each row must match a
-//! part.
+//! Finds the elements of etcd's interface that the sources define. Each element must have a row in the compatibility
+//! tables, and each row must match an element.
 
 use std::collections::BTreeSet;
 

@@ -8,8 +8,8 @@
 //!                                          the document is up to date
 //! ```
 //! Each row gives the state of an etcd feature in etched and the tests that cover it. The document omits rows whose
-//! state is a plain `yes` or `as in etcd`. To change a row, edit `docs/compat.tsv` and run the command. The text outside
-//! the markers is not generated.
+//! state is a plain `yes` or `as in etcd`. To change a row, edit `docs/compat.tsv` and run the command. The text
+//! outside the markers is not generated.
 
 mod evidence;
 mod known;
@@ -71,7 +71,7 @@ fn text_of<'a>(files: &'a [TextFile], path: &str) -> Result<&'a str, String> {
     file.map(|file| file.text.as_str()).ok_or_else(|| format!("{path} is not there"))
 }
 
-/// The document with each table between its markers. A table without rows to show needs no markers.
+/// Returns the document with each table inserted between its markers. A table with no rows to show needs no markers.
 fn render(document: &str, tables: &[Table]) -> Result<String, String> {
     tables.iter().try_fold(document.to_owned(), |text, table| {
         let markdown = table.markdown();

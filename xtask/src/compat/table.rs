@@ -1,4 +1,4 @@
-//! The data file of COMPAT.md: tables, rows, cells.
+//! Parses and renders the data file from which the tables in COMPAT.md are generated.
 //!
 //! ```text
 //! [calls] service | call | state | shown by      a table with its columns; the last column names tests
@@ -24,7 +24,8 @@ pub(super) struct Row {
 }
 
 impl Table {
-    /// The names in a row. They are in the column `name`, or else in the column before `state`.
+    /// Returns the names in a row. They come from the `name` column if there is one, and otherwise from the column
+    /// before `state`.
     pub(super) fn names<'a>(&self, row: &'a Row) -> Vec<&'a str> {
         let state = self.columns.iter().position(|column| column == "state").unwrap_or(1);
         let place = self.columns.iter().position(|column| column == "name").unwrap_or(state - 1);
@@ -40,7 +41,7 @@ impl Table {
 
     /// Renders the table for the document. Returns an empty string if no row differs from etcd.
     ///
-    /// Test names and the long lists of metric names stay in the data file.
+    /// Test names and the long lists of metric names are not rendered.
     pub(super) fn markdown(&self) -> String {
         let rows = self.shown_rows();
         if rows.is_empty() {

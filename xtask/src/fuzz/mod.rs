@@ -83,7 +83,7 @@ fn llvm() -> Result<PathBuf, String> {
     match ["lib/libFuzzer.a", "bin/llvm-cov"].iter().find(|file| !directory.join(file).exists()) {
         None => Ok(directory),
         Some(file) => Err(format!(
-            "{} is missing (Debian: llvm-{version}, libfuzzer-{version}-dev); the variable LLVM names another folder",
+            "{} is missing (Debian: llvm-{version}, libfuzzer-{version}-dev); set the LLVM variable to use another directory",
             directory.join(file).display()
         )),
     }

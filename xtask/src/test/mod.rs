@@ -1,7 +1,7 @@
 //! `cargo xtask test [--strict] [gate | all | STAGE...]`: runs stages one at a time, and prints the totals.
 //!
-//! A stage's totals are read from the output of its commands. A failure does not stop the run, unless the server does not
-//! compile. With `--strict`, a test fails if the machine lacks something that it needs.
+//! A stage's totals are read from the output of its commands. A failure does not stop the run, unless the server does
+//! not compile. With `--strict`, a test whose prerequisites are missing fails instead of being skipped.
 
 mod failures;
 mod output;
@@ -46,7 +46,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     if sum.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
 }
 
-/// Returns the gate's commands that start our binaries, for `cargo xtask bugs`.
+/// Returns the commands of the CI gate that start our binaries, for `cargo xtask bugs`.
 pub(crate) fn commands_of_gate() -> Vec<Command> {
     let with_programs = |stage: &&Stage| stage.set <= Set::Gate && stage.build != Build::Nothing;
     STAGES.iter().filter(with_programs).flat_map(|stage| (stage.commands)()).collect()

@@ -104,8 +104,8 @@ impl Outcome {
                 named += 1;
             }
         }
-        // The runner for etcd's suite does not print the names of skipped tests. It does its own check, and fails on
-        // any case that is missing from its lists.
+        // The runner for etcd's suite is exempt, because it does not print the names of skipped tests. That runner does
+        // its own check, and fails on any case that is missing from its lists.
         if !self.name.starts_with("common") && tally.totals().skipped > named {
             self.fail("a test without a name was skipped");
         }

@@ -1,11 +1,11 @@
-//! The stages of `cargo xtask test`: the set that each one belongs to, and its commands.
+//! Defines the stages of `cargo xtask test`, each with its commands and the set that it belongs to.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use crate::tools::{self, through};
 
-/// The released commits, each with the tests that upgrade from it. The first two releases predate repair.
+/// The released commits, each with the tests that upgrade from it. The first two releases predate the repair feature.
 const RELEASES: [(&str, &str); 5] = [
     ("ba3c630719ff", "EarlierReleaseApplies"),
     ("427ba12cdcc9", "EarlierReleaseApplies"),
@@ -36,7 +36,7 @@ pub(super) struct Stage {
     pub(super) commands: fn() -> Vec<Command>,
 }
 
-/// The smallest set that contains a stage. Each set includes those before it.
+/// The smallest set that contains a stage. Each set includes the preceding sets.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Set {
     /// `cargo xtask test`
@@ -177,8 +177,8 @@ fn lint() -> Vec<Command> {
 fn systems() -> Vec<Command> {
     let rust = tools::RUST_FOR_OTHER_SYSTEMS;
     let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
-    // Check only the crate that emits the error for Windows. Other crates have C dependencies that need a Windows
-    // compiler.
+    // For Windows, check only the crate that emits the compile error for that platform. Other crates have C
+    // dependencies that need a Windows compiler.
     let windows = check_for(&rust, "etched-proto", "x86_64-pc-windows-msvc");
     commands.push(check_for(&rust, "etched", "aarch64-apple-darwin"));
     commands.push(through(&["sh", "xtask/src/test/windows.sh"], &windows));
@@ -190,7 +190,7 @@ fn macos_amd64() -> Vec<Command> {
     let Some(mut commands) = rust.installation() else { return rust.run(&[]) };
     let mut check = check_for(&rust, "etched", "x86_64-apple-darwin");
     check.arg("--ignore-rust-version");
-    // parking_lot needs three features that became stable one release later.
+    // Allow unstable features, because parking_lot needs three that became stable only in the next Rust release.
     check.env("RUSTC_BOOTSTRAP", "1");
     check.env(
         "RUSTFLAGS",
@@ -201,8 +201,8 @@ fn macos_amd64() -> Vec<Command> {
 }
 
 /// Builds a `cargo check` command for another platform. A check does not link, so no C cross-compiler is needed, and
-/// build scripts get `true` in its place. The check uses its own build directory, so that it does not lock the
-/// directory of tests that run concurrently.
+/// build scripts are given the `true` command as their compiler. The check uses its own build directory, so that it
+/// does not lock the directory of tests that run concurrently.
 fn check_for(rust: &tools::Conda, package: &str, target: &str) -> Command {
     let mut check = tools::command(".", &rust.program().to_string_lossy(), &["check", "--locked"]);
     check.args(["--package", package, "--message-format=short", "--target", target]);

@@ -31,7 +31,7 @@ fn print_row(name: &str, totals: Totals, spent: Duration, processor: Duration) {
     println!("{name:11} {passed:>8} {failed:>8} {skipped:>8} {spent:>6} s {processor:>13} s");
 }
 
-/// Prints one line for each missing capability. The log has the names of the skipped tests.
+/// Prints one line for each missing capability. The log file lists the names of the skipped tests.
 fn print_untested(outcomes: &[Outcome]) {
     let mut skipped: BTreeMap<&str, usize> = BTreeMap::new();
     let all = outcomes.iter().flat_map(|outcome| &outcome.skips);

@@ -1,8 +1,8 @@
 //! Detects import cycles between the modules of a crate. A reader must know every module in a cycle to understand any
 //! one of them.
 //!
-//! A module may import its parents, because it is a part of them. Tests may import anything. The modules of
-//! `crates/member` must also respect layers.
+//! A module may import its parents, because a submodule is part of its parent modules. Tests may import anything. The
+//! modules of `crates/member` must also respect layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

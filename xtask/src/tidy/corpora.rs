@@ -19,8 +19,8 @@ pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// Looks for the quoted name anywhere in a file that creates a target, since it is not always in the `Target::new`
-/// call.
+/// Whether a fuzz target has this name. Looks for the quoted name anywhere in a file that creates a target, since the
+/// name is not always in the `Target::new` call.
 fn is_target(files: &[TextFile], owner: &str, name: &str) -> bool {
     let quoted = format!("\"{name}\"");
     let mut own = files.iter().filter(|file| {

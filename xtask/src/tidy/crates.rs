@@ -8,7 +8,7 @@ struct CrateRule {
     name: &'static str,
     /// The workspace crates that this crate may depend on.
     may_use: &'static [&'static str],
-    /// Packages that must not be anywhere in its dependency tree.
+    /// Packages that must not appear anywhere in this crate's dependency tree.
     must_not_reach: &'static [&'static str],
 }
 
@@ -357,8 +357,8 @@ const OWNED: [(&str, &[&str]); 5] = [
 /// Test support crates. Any crate may use them in tests, but not as a regular dependency.
 const FAKES: [&str; 3] = ["etched-sim", "etched-fuzz", "etched-test-features"];
 
-/// Workspace crates that the given crate may use only in tests, which start a whole server or a member without its
-/// listeners.
+/// Each entry lists the workspace crates that a crate may use only in its tests. Those tests start a whole server, or a
+/// member without its listeners.
 const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
     ("etched-migrate", &["etched-server"]),
     (

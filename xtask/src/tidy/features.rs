@@ -1,5 +1,5 @@
-//! The tests of each crate must use the same features of the server's libraries as the tests of the whole workspace.
-//! Otherwise cargo compiles those libraries a second time, along with everything that depends on them.
+//! Checks that each crate's tests enable the same library features as the tests of the whole workspace. Otherwise cargo
+//! compiles the server's libraries a second time, along with everything that depends on them.
 
 use std::collections::BTreeSet;
 

@@ -24,7 +24,7 @@ pub(super) fn long_files(files: &[TextFile], max: usize) -> Vec<String> {
         .collect()
 }
 
-/// An inline `mod tests` at the end does not count.
+/// Counts a file's lines, excluding an inline `mod tests` at the end.
 fn lines_before_tests(text: &str) -> usize {
     let before = text.split("\n#[cfg(test)]\nmod tests {").next();
     before.unwrap_or_default().lines().count()

@@ -1,4 +1,4 @@
-//! `grpc-proxy start`: its flags, and the checks of their values in etcd's order.
+//! `grpc-proxy start`: declares the flags, and validates their values in the same order as etcd.
 
 use std::path::PathBuf;
 
@@ -149,7 +149,7 @@ fn bytes(given: &ParsedArguments, flag: &Flag, default: usize) -> usize {
     usize::try_from(number(given, flag)).ok().filter(|bytes| *bytes > 0).unwrap_or(default)
 }
 
-/// The certificates for clients, generated if the flags say so.
+/// Returns the TLS settings for serving clients. With `--auto-tls`, generates a certificate if none is configured.
 fn client_tls(given: &ParsedArguments) -> Result<Option<TlsInfo>, StartError> {
     let mut info = tls_files(given, [&CERT, &KEY, &CA]);
     if info.is_none() && given.is_on(AUTO_TLS.name) {

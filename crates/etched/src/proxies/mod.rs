@@ -1,6 +1,7 @@
 //! The commands `gateway` and `grpc-proxy`: their flags and error messages are the same as etcd's.
 //!
-//! The first argument chooses them. They read neither environment variables nor a config file, as in etcd.
+//! The first argument selects the command. These commands read neither environment variables nor a config file, as in
+//! etcd.
 
 mod grpc_proxy;
 
@@ -106,7 +107,8 @@ pub(crate) fn run(arguments: &[String]) -> Option<ExitCode> {
     })
 }
 
-/// Returns the index of the first positional argument. Until then, cobra assumes that every flag takes a value.
+/// Returns the index of the first positional argument. Like cobra, this assumes that every flag before that argument
+/// takes a value.
 fn first_positional(arguments: &[String]) -> Option<usize> {
     let mut at = 0;
     while let Some(argument) = arguments.get(at).filter(|argument| *argument != "--") {

@@ -33,7 +33,7 @@ fn program(shell: &str, test: &str) -> Option<String> {
     {
         return Some(program);
     }
-    // The harness would hide what `println!` prints.
+    // Write to stdout directly, because the test harness captures the output of `println!`.
     let report = format!("\n--- SKIP: {test}: [needs {shell}]\n");
     std::io::stdout().write_all(report.as_bytes()).unwrap();
     None

@@ -1,4 +1,4 @@
-//! Settings from a file, with etcd's keys and kinds of values.
+//! Tests settings from a config file, using etcd's keys and value types.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The settings of older releases of etcd, and our own settings as people type them.
+//! Tests the settings of older etcd releases, and the ways in which people type etched's own settings.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 

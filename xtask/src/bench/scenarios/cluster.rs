@@ -27,7 +27,7 @@ pub(super) const GROUP: Group = Group {
         Scenario {
             name: "catch-up",
             what: "3 members, many keys: one that was away returns, until it has all",
-            // This scenario leaves a large store behind.
+            // Run only one round, because this scenario leaves a large database behind.
             rounds: 1,
             targets: &[target("start to all keys", RatioAtMost(THIRD))],
             run: catch_up,
@@ -65,8 +65,8 @@ const GET: &[Target] = &[target("server CPU per op", RatioAtMost(0.5))];
 const STALL: &[Target] = &[target("changes of the leader", AtMost(0.0))];
 const HANG: &[Target] =
     &[target("longest without a write", AtMost(10.0)), target("until another leads", AtMost(10.0))];
-/// Maximum duration of a stall measurement in seconds, also reported if the cluster has not recovered by then. Writes
-/// that a server has lost fail after seven seconds.
+/// Maximum duration of a stall measurement in seconds. This value is also the reported result if the cluster has not
+/// recovered by then. A write that a server has lost fails after seven seconds.
 const STALL_LIMIT: u64 = 20;
 
 fn prepare(run: &mut Run) -> Result<(), String> {

@@ -30,7 +30,8 @@ pub(super) const GROUP: Group = Group {
     ],
 };
 
-/// The cost per item may rise somewhat with ten times as many items, because fewer of them fit in the CPU cache.
+/// The cost per item may rise somewhat with ten times as many items, because a smaller share of them fits in the CPU
+/// cache.
 const TARGETS: &[Target] = &[target("growth of CPU", AtMost(1.5)), target("lost", AtMost(0.0))];
 
 const fn each(

@@ -1,4 +1,5 @@
-//! A store with a long history: resuming watchers, compaction and defragmentation, each with concurrent puts.
+//! Scenarios on a database with a long history: resuming watchers, compaction and defragmentation, each with concurrent
+//! puts.
 
 use super::super::target::Want::{AtMost, RatioAtMost};
 use super::{Group, MEBIBYTE, Run, Scenario, target};

@@ -1,6 +1,6 @@
 //! A Kubernetes-like write load on three members with mutual TLS, at three fixed rates and at full rate. The load is
-//! defined in `kubernetes.go` in `compat-tests/bench/load`. Figures are totals over all members, unless they name the
-//! leader.
+//! defined in `kubernetes.go` in `compat-tests/bench/load`. Figures are totals over all members, unless their names
+//! mention the leader.
 
 use std::process::Command;
 
@@ -54,7 +54,7 @@ const RATES: [(u64, &str, f64); 4] =
 /// The number of clients at a fixed rate, and at full rate.
 const PACED_CLIENTS: u64 = 99;
 const FULL_RATE_CLIENTS: u64 = 60;
-/// Enough clients to cause long queues and large batches, as a saturated thread does.
+/// Enough clients to cause the long queues and large batches that occur when a server thread is saturated.
 const QUEUED_CLIENTS: u64 = 600;
 const LEADER_THREADS: [&str; 5] = ["peers", "network", "apply", "flusher", "log"];
 
@@ -140,8 +140,8 @@ fn add_leader(run: &mut Run, report: &Report, suffix: &str) -> Result<(), String
     Ok(())
 }
 
-/// Each rate visits the objects in a different order, so that it does not benefit from caches warmed by the previous
-/// rate.
+/// Runs the load at one rate. Each rate visits the objects in a different order, so that it does not benefit from
+/// caches warmed by the previous rate.
 fn offer(run: &Run, clients: u64, rate: u64, seconds: f64, flags: &str) -> Result<Report, String> {
     let connections = 3 * MEMBERS;
     let seed = rate as f64 * seconds;

@@ -1,4 +1,4 @@
-//! A store with many keys: resource usage, restart time and large range reads.
+//! Scenarios on a database with many keys: resource usage, restart time and large range reads.
 
 use super::super::server::{Memory, bytes_on_disk, drop_page_cache};
 use super::super::target::Target;
@@ -48,18 +48,19 @@ const ALL_FIVE: &[Target] = &[
     target("memory growth less 64 MiB, in answers", AtMostWhenFull(1.0)),
 ];
 const STREAM: &[Target] = &[target("memory growth", AtMost(32.0))];
-/// These targets are 5 and 1,000 times less CPU time than etcd. They do not concern throughput.
+/// The next two targets are a fifth and a thousandth of etcd's CPU time. They do not concern throughput.
 const KEYS_ONLY: &[Target] = &[target("server CPU per op", RatioAtMost(0.2))];
 const COUNT_ONLY: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(0.001))];
 const COLD: &[Target] = &[target("p99", RatioAtMost(1.0))];
 
 /// The response size per key, in bytes: the key, the value, and their metadata and field tags.
 const RESPONSE_BYTES_A_KEY: f64 = 306.0;
-/// The approximate number of pages that a scan reads. They are an evenly spaced sample, because etcd is slow for each
-/// page.
+/// The approximate number of pages that a scan reads. The scan reads only an evenly spaced sample of pages, because
+/// etcd takes long to serve each page.
 const PAGES_OF_A_WALK: u64 = 100;
 const PAGE_KEYS: u64 = 500;
-/// Larger stores exceed the default quota, and are filled with transactions to save time.
+/// Maximum number of keys that are loaded with individual puts. Larger databases exceed the default quota, and are
+/// filled with transactions to save time.
 const SINGLE_PUTS_MAX: u64 = 2_000_000;
 
 fn prepare(run: &mut Run) -> Result<(), String> {

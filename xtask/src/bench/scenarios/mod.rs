@@ -2,12 +2,12 @@
 //! other server and the results table.
 //!
 //! ```text
-//! group: one file in this directory; loads the store once for its scenarios
+//! group: one file in this directory; loads the data once for its scenarios
 //!   │
-//!   └─ scenario: a function and its targets; runs in order, on the store that the previous one left
+//!   └─ scenario: a function and its targets; runs in order, on the data that the previous scenario left
 //! ```
 //! To add a scenario, write a function and list it in its group. When a scenario fails, its server and data are
-//! discarded, and the group's store is loaded again for the next one.
+//! discarded, and the group's data is loaded again for the next scenario.
 
 mod churn;
 mod clients;

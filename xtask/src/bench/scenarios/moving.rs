@@ -1,11 +1,11 @@
-//! Migrates a large store: checks etcd's data directory, takes it over, saves a snapshot, migrates back to etcd, and
+//! Migrates a large database: checks etcd's data directory, converts it, saves a snapshot, migrates back to etcd, and
 //! restores the snapshot.
 //!
 //! ```text
 //! etcd fills its directory ──> start on it ──> snapshot save ──> snapshot restore, by each server's own tool
 //! etched only:  migrate --check before the start,  migrate --to etcd after the stop
 //! ```
-//! For etcd, the startup figure is a plain restart, since it has nothing to take over.
+//! For etcd, the startup figure is a plain restart, since it has nothing to convert.
 
 use std::fs::File;
 use std::path::Path;
@@ -25,7 +25,7 @@ pub(super) const GROUP: Group = Group {
     scenarios: &[Scenario {
         name: "moving",
         what: "many keys move from etcd to etched and back; snapshot and restore",
-        // This scenario takes minutes, and consumes the store.
+        // Run only one round, because this scenario takes minutes and leaves no data for another round.
         rounds: 1,
         targets: &[
             target("save", RatioAtMostWhenFull(1.0)),
@@ -38,10 +38,10 @@ pub(super) const GROUP: Group = Group {
     }],
 };
 
-/// The interval for polling a tool's memory. The kernel tracks the peak.
+/// The interval for polling a tool's memory. The kernel tracks the peak between polls.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// Both servers start from a data directory written by etcd. A million keys take 2 GB in it.
+/// Both servers start from a data directory written by etcd. A million keys occupy 2 GB in that directory.
 fn prepare(run: &mut Run) -> Result<(), String> {
     let mut etcd = Store::new(&run.programs.servers[ETCD], run.store.directory().join("etcd"))?;
     etcd.raise_quota();

@@ -35,7 +35,7 @@ pub(super) const GROUP: Group = Group {
         Scenario {
             name: "expire",
             what: "leases that all end in one second, beside 1,000 Puts/s",
-            // etcd takes minutes to expire this many leases.
+            // Run only one round, because etcd takes minutes to expire this many leases.
             rounds: 1,
             targets: &[
                 target("until done", AtMost(2.0)),

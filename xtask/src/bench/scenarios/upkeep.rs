@@ -98,8 +98,8 @@ fn shrink(run: &mut Run) -> Result<(), String> {
     run.add_before_and_during(&report)
 }
 
-/// Adds a learner to a single-member cluster, and measures until the learner has the keys that the flags in `keys`
-/// describe. Then stops the learner and deletes its data.
+/// Adds a learner to a single-member cluster, and measures the time until the learner has all keys. `keys` holds the
+/// load generator flags that describe those keys. Afterwards, stops the learner and deletes its data.
 fn new_member(run: &mut Run, keys: &str) -> Result<(), String> {
     let data = run.store.directory().join("new");
     let announce = |peer: &str| run.load(&format!("learner -peer={peer}")).map(drop);
