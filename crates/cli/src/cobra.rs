@@ -123,7 +123,7 @@ impl ParsedArguments {
         Ok(given)
     }
 
-    /// The value of a flag, or its default; flags that the command does not have are empty.
+    /// Returns the value of a flag, or the flag's default if it was not specified.
     pub fn text(&self, flag: &Flag) -> &str {
         self.values.get(flag.name).map_or(flag.default, String::as_str)
     }
@@ -220,8 +220,8 @@ impl ParsedArguments {
     }
 }
 
-/// The prefix of the help text of a flag that etched adds to a command of etcd. The usage text of such a command lists
-/// only etcd's flags, so this flag appears only in the manual page and in completions.
+/// The help text prefix that marks a flag which etched adds to one of etcd's commands. The usage text of such a command
+/// lists only etcd's flags, so a marked flag appears only in the manual page and in shell completions.
 const ETCHED_ONLY_PREFIX: &str = "Only in etched:";
 
 /// Formats one line per flag, sorted by name. `command` is the name that the `--help` line mentions.

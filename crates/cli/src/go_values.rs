@@ -68,8 +68,8 @@ pub fn io_reason(error: &std::io::Error) -> String {
     with_go_error_texts(&error.to_string()).into_owned()
 }
 
-/// Replaces Rust's texts for OS errors by Go's, which operators search for: `Address already in use (os error 98)` becomes
-/// `address already in use`.
+/// Replaces Rust's texts for OS errors by Go's, which operators search for: `Address already in use (os error 98)`
+/// becomes `address already in use`.
 pub fn with_go_error_texts(text: &str) -> Cow<'_, str> {
     const NUMBER: &str = " (os error ";
     let mut done = String::new();
@@ -98,7 +98,7 @@ pub fn with_go_error_texts(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// A boolean: `1 t T true TRUE True` and their opposites, nothing else.
+/// Parses a boolean. Accepts only `1`, `t`, `T`, `true`, `TRUE`, `True` and the corresponding forms of false.
 ///
 /// # Errors
 /// [`NumberError::Syntax`].

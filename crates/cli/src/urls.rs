@@ -1,7 +1,7 @@
 //! Parses lists of URLs by the rules of etcd's flags, with the error texts of Go.
 //!
-//! Only what etcd accepts parses: `http` and `https` with host and port and no path, `unix` and `unixs` with a path.
-//! The texts of errors are Go's, because operators search for them.
+//! Only the URLs that etcd accepts are valid: `http` and `https` with a host, a port and no path, and `unix` and
+//! `unixs` with a path. The error messages are the same as Go's, because operators search for them.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

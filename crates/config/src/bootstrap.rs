@@ -1,7 +1,7 @@
 //! The initial members of a new cluster.
 //!
-//! These settings apply only to an empty data directory. A member that has data loads its membership from there, and
-//! etcd then ignores them. They are therefore evaluated only when the data directory is empty.
+//! These settings apply only to an empty data directory. A member that has data loads the membership from its data
+//! directory, and etcd then ignores these settings. They are therefore evaluated only when the data directory is empty.
 
 use etched_cli::initial_cluster::{BootstrapError, InitialCluster};
 use etched_server::{ClusterState, find_members};

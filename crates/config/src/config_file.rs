@@ -117,7 +117,7 @@ pub fn read(text: impl AsRef<[u8]>) -> Result<Values, ConfigFileError> {
     Ok(values)
 }
 
-/// Moves the keys of an older etcd from the document to `values`.
+/// Moves the config keys of older etcd releases from the document to `values`.
 fn take_old_keys(root: &mut Node, values: &mut Values) {
     let Node::Map(entries) = root else { return };
     entries.retain(|key, node| {

@@ -26,8 +26,9 @@ const ROOT_PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
 /// The prefix that replaces `ETCD_` in a variable that only sets a default.
 const DEFAULT_PREFIX: &str = "ETCHED_DEFAULT_";
 
-/// Feature gates in addition to `--feature-gates`, so that a manifest can set gates and leave the flag to its users.
-/// etcd and older etched releases ignore this variable, but would reject an unknown gate in the flag.
+/// The variable for feature gates that apply in addition to `--feature-gates`. It lets a deployment manifest set gates
+/// while the flag remains available to the manifest's users. etcd and older etched releases ignore this variable, but
+/// would reject an unknown gate in the flag.
 const BASE_GATES: &str = "ETCHED_FEATURE_GATES";
 
 /// The environment, sorted by name.
@@ -86,12 +87,12 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
     environment.get("ETCD_CONFIG_FILE").map(String::as_str).filter(|path| !path.is_empty())
 }
 
-/// Returns the root password, if one is set. Unlike other variables, it applies even with a config file, because
-/// ignoring it would leave the store unprotected.
+/// Returns the root password, if one is set. Unlike other variables, the password variables apply even with a config
+/// file, because ignoring them would leave the data unprotected.
 pub fn root_password(environment: &Environment) -> Option<RootPassword> {
     let given = |name| environment.get(name).filter(|value| !value.is_empty());
-    // Strip the trailing newline or byte order mark that an editor may have added. This applies to the variable too,
-    // because Kubernetes populates variables from files.
+    // Strip a trailing newline or a byte order mark that an editor may have added. They are stripped from the variable
+    // as well as from the file, because Kubernetes populates variables from files.
     let password = |text: &str| {
         text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned().into()
     };

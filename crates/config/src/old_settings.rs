@@ -3,9 +3,9 @@
 //! A current setting overrides the old one that it replaces. An old flag is rejected if its value is invalid, or if it
 //! requests something that the server would not do.
 //!
-//! etcd 3.7 and earlier etched releases ignore old variables and config keys, so any that would prevent startup are
-//! ignored here too. The exceptions are the v2 proxy and v2 discovery. They are rejected where etcd 3.5 would use them,
-//! because the server would behave differently.
+//! etcd 3.7 and earlier etched releases ignore old variables and config keys. An old variable or key that would prevent
+//! startup is therefore ignored here too. The exceptions are the settings for the v2 proxy and v2 discovery. These are
+//! rejected whenever etcd 3.5 would use them, because the server would otherwise behave differently from etcd 3.5.
 //!
 //! Old variables and config keys for logging are also ignored. etcd has ignored them since 3.5, so they are usually
 //! forgotten leftovers.
@@ -54,7 +54,7 @@ impl ExistingData {
     }
 }
 
-/// Checks whether this machine supports the named flag with the given values.
+/// A function that checks whether this machine supports the value that the named flag has in the given values.
 pub type SettingCheck = fn(&str, &Values) -> Result<(), String>;
 
 /// Replaces the old settings in `values` with their current equivalents.
@@ -72,7 +72,8 @@ pub fn translate(
             warn!("{name}={old} is a setting of an older etcd; it has no effect: {why}");
         }
     }
-    // If a retention is set, it is unclear whether the user wants compaction, so an empty mode remains an error.
+    // An empty mode is accepted only without a retention. With a retention, it is unclear whether the user wants
+    // compaction, so an empty mode remains an error.
     let mode = flag("auto-compaction-mode");
     if values.text(mode.name).is_empty()
         && matches!(values.text("auto-compaction-retention"), "" | "0")
@@ -86,7 +87,7 @@ pub fn translate(
             if old.is_flag() || (data == ExistingData::None && replaces_bootstrap(&old, values)) {
                 apply(&old, values, data).map_err(|reason| format!("{}: {reason}", old.name))?
             } else {
-                // Suppress the warnings of the checks, because startup logs them again.
+                // Suppress warnings during the trial validation, because startup logs the same warnings again.
                 let quiet = Dispatch::new(NoSubscriber::new());
                 dispatcher::with_default(&quiet, || apply_if_it_starts(&old, values, data, trial))
                     .unwrap_or_else(|reason| format!("it has no effect: {reason}"))
@@ -96,8 +97,9 @@ pub fn translate(
     Ok(())
 }
 
-/// Whether etcd 3.5 with no data would run as a proxy or use v2 discovery. It rejects other values of `proxy`, and
-/// `discovery` combined with another source of members, so those can only be leftovers.
+/// Whether this setting would make etcd 3.5 run as a proxy or use v2 discovery when it has no data. etcd 3.5 rejects a
+/// `proxy` value that it does not know, and rejects `discovery` combined with another source of members. Such settings
+/// can therefore only be unused leftovers.
 fn replaces_bootstrap(old: &OldSetting, values: &Values) -> bool {
     let is_given = |name: &&str| values.is_set(name) && !values.text(name).is_empty();
     match old.successor {

@@ -34,8 +34,8 @@ pub fn merge_sources(mut values: Values, environment: &Environment) -> Result<Va
     };
     if let Some(path) = path {
         let from_file = config_file::load(path).map_err(SourceError::ConfigFile)?;
-        // Other flags are simply ignored, as in etcd. This one is an error, because a raised cluster version stays
-        // raised.
+        // With a config file, other flags are silently ignored, as in etcd. Ignoring this gate is an error, because the
+        // cluster version would then be raised, and would remain raised.
         let holds = |values: &Values| values.gates().is_on(Gate::HoldClusterVersion);
         if holds(&values) && !holds(&from_file) {
             return Err(SourceError::IgnoredHold);

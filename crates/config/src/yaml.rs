@@ -31,7 +31,7 @@ pub(crate) enum Node {
 const DEPTH_MAX: usize = 32;
 const NODES_MAX: usize = 10_000;
 
-/// Go prints numbers outside this range with an exponent, and then does not accept them as integers.
+/// Go prints numbers outside this range with an exponent, and its JSON decoder then rejects them as integers.
 const WITHOUT_EXPONENT: Range<f64> = 1e-6..1e21;
 
 impl Node {
@@ -82,7 +82,7 @@ impl Node {
         }
     }
 
-    /// The node as the value of a flag on the command line. None for null and for a map.
+    /// Formats the node as a command-line flag value. Returns `None` for null and for a map.
     pub(crate) fn as_argument(&self) -> Option<String> {
         match self {
             Self::Null | Self::Map(_) => None,

@@ -44,7 +44,7 @@ pub struct Builder {
     memory_limit: Option<usize>,
 }
 
-/// The settings of an audit log, which gets one line of JSON for each write, rejected request and login.
+/// The settings of an audit log, which records one line of JSON for each write, rejected request and login.
 #[must_use]
 pub struct AuditLog {
     output: Box<dyn Write + Send>,
@@ -99,8 +99,8 @@ impl Builder {
         self
     }
 
-    /// Runs the member until SIGTERM or SIGINT, like [`run`](crate::run()). If the data directory is in use, waits for
-    /// it, as etcd does.
+    /// Runs the member until SIGTERM or SIGINT, like [`run`](crate::run()). If the data directory is in use, waits
+    /// until the directory is released, as etcd does.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Settings`] for invalid settings, and [`ErrorKind::Other`] if the server could not start or

@@ -11,8 +11,8 @@ use crate::listen::Ports;
 /// Each host that was configured with port 0, and the port chosen for it.
 type ChosenPorts = Vec<(String, u16)>;
 
-/// Replaces port 0 in the listen addresses and advertised URLs with ephemeral ports. `ports` keeps the bound sockets.
-/// Must be called within a tokio runtime.
+/// Replaces port 0 in the listen addresses and advertised URLs with ephemeral ports. The bound sockets are stored in
+/// `ports`. Must be called within a tokio runtime.
 pub(crate) fn assign_ports(mut config: Config, ports: &Ports) -> Config {
     let reuse_port = config.reuse_port;
     let port_for = |service| move |host: &str| ports.bind_ephemeral(service, host, reuse_port);

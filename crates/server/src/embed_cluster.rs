@@ -50,7 +50,8 @@ pub fn start_cluster(configs: impl IntoIterator<Item = Config>) -> Result<Vec<Ha
     configs.into_iter().zip(held).map(start_one).collect()
 }
 
-/// Rejects port 0 for a member that has data, because its peers know it by the port from its first start.
+/// Rejects port 0 for a member that already has data, because its peers connect to the port that was chosen at the
+/// member's first start.
 fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
     let has_port_0 = |listen: &Listen| match &listen.place {
         ListenAddress::Tcp(address) => address.ends_with(":0"),
@@ -67,8 +68,8 @@ fn refuse_new_ports(config: &Config) -> Result<(), StartError> {
 }
 
 /// Replaces port 0 in the peer URLs, and returns sockets that reserve the chosen ports. While the sockets exist, the
-/// system does not hand out their ports as ephemeral ports. The sockets do not listen, so on Linux the member can still
-/// bind the same ports.
+/// operating system does not assign these ports as ephemeral ports. The sockets do not listen, so on Linux the member
+/// can still bind the same ports.
 fn hold_peer_ports(config: &mut Config) -> Vec<TcpSocket> {
     let mut held = Vec::new();
     let chosen = chosen_ports::assign_listen_ports(&mut config.peer, |host| {

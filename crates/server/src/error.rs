@@ -22,7 +22,7 @@ pub enum ErrorKind {
     DirectoryInUse,
     /// One of the member's listen addresses is already in use.
     AddressInUse,
-    /// The data directory cannot be used as it is.
+    /// The data directory cannot be used in its current state.
     Data,
     /// The member's settings or data conflict with its cluster, or the member cannot find the cluster or was removed
     /// from it.

@@ -11,8 +11,8 @@ use etched_member::start::bootstrap::running_cluster::{join, refuse_running_clus
 use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 
-/// Warns if the listen or advertise peer URLs in the flags differ from those stored in the cluster. A member with data
-/// ignores the advertise flag.
+/// Warns if the listen or advertise peer URLs in the flags differ from the peer URLs in the cluster's member list. A
+/// member that already has data ignores `--initial-advertise-peer-urls`.
 pub(crate) fn warn_if_peer_urls_differ(member: &MemberState) {
     if let Some(urls) = setting_warnings::unserved_peer_urls(member) {
         tracing::warn!(
@@ -73,8 +73,8 @@ pub(crate) async fn choose_cluster(
                     let id = new_cluster.member_id;
                     let found = discovery::join(token, id, &own, registry).await?;
                     let discovered = check_discovered(config, &new_cluster, &found.cluster)?;
-                    // A newly registered member skips this check. Its peers have bound their ports but do not respond
-                    // yet, so all of them would wait for the timeout.
+                    // Skip this check if the member has just registered with the discovery service. Its peers have
+                    // bound their ports but do not respond yet, so every member would wait for the timeout.
                     if found.was_registered {
                         refuse_running_cluster(&discovered, peer_client).await?;
                     }
@@ -103,8 +103,8 @@ fn check_discovered(
     }
     let discovered = Config { initial_cluster: members, ..config.clone() };
     let new_cluster = InitialCluster::for_new_cluster(&discovered)?;
-    // Entries with the same name are merged into one member with all their URLs. Each of those servers would then elect
-    // itself and serve its own cluster.
+    // Discovery entries with the same name are merged into one member that has the URLs of all these entries. Each
+    // server with that name would then elect itself and serve a separate cluster.
     if new_cluster.member_id != own.member_id {
         let name = &config.name;
         let text = format!("discovery cluster {found} has several members with the name {name:?}");

@@ -72,7 +72,8 @@ fn format_mode(mode: u32) -> String {
     "rwxrwxrwx".chars().enumerate().map(letter).collect()
 }
 
-/// Defragments the store's file if it has enough free pages. If that fails, the member starts with the file as it is.
+/// Defragments the database file if it has enough free pages. If defragmentation fails, the member starts with the
+/// existing file.
 ///
 /// # Errors
 /// Returns [`StartError::Storage`] if the file cannot be read, or is no longer safe to write.

@@ -30,11 +30,11 @@ use crate::memory_limit::limit_receive_buffer;
 use crate::receive_buffer::ReceiveBuffer;
 use crate::tls_settings::TlsSettings;
 
-/// File descriptors reserved for the store, the WAL and connections to peers, as in etcd. At most three eighths of the
-/// process's limit are reserved.
+/// File descriptors reserved for the database, the WAL and connections to peers, as in etcd. At most three eighths of
+/// the process's limit are reserved.
 const DESCRIPTORS_RESERVED: u64 = 150;
-/// Connections reserved for peers. The actual number is at least a sixteenth and at most an eighth of the descriptor
-/// limit. Metrics always get a sixteenth.
+/// Number of connections reserved for peers. The number is clamped to between a sixteenth and an eighth of the file
+/// descriptor limit. Another sixteenth of that limit is always reserved for metrics connections.
 const PEER_CONNECTIONS: u64 = 64;
 
 /// A bound address.
@@ -45,8 +45,8 @@ pub(crate) struct Listener {
     permits: Arc<Semaphore>,
 }
 
-/// Limits open connections so that the WAL can always get a file descriptor. If the WAL cannot get one, the server
-/// stops.
+/// Limits the number of open connections, so that a file descriptor is always available for the WAL. The server stops
+/// if the WAL cannot open a file.
 pub(crate) struct ConnectionLimits {
     clients: Arc<Semaphore>,
     metrics: Arc<Semaphore>,
@@ -78,7 +78,7 @@ impl ConnectionLimits {
     }
 }
 
-/// The protocols of an address.
+/// The service and the protocols that a listen address offers.
 pub(crate) struct ListenEndpoint {
     pub(crate) service: Service,
     /// Whether plaintext connections are accepted.
@@ -87,14 +87,14 @@ pub(crate) struct ListenEndpoint {
     pub(crate) tls: Option<TlsAcceptor>,
 }
 
-/// An accepted connection that is passed to its thread.
+/// An accepted connection, to be passed to the thread that will serve it.
 pub(crate) enum AcceptedStream {
     Tcp(std::net::TcpStream),
     Unix(std::os::unix::net::UnixStream),
 }
 
-/// Sockets that stay bound while a member restarts, so that new clients wait in the backlog instead of being refused.
-/// The loaded certificates are kept too, because the files may contain a broken renewal.
+/// Sockets that remain bound while a member restarts, so that new clients wait in the backlog instead of being refused.
+/// The loaded certificates are retained too, because a failed renewal may have made the certificate files unusable.
 #[derive(Default)]
 pub(crate) struct Ports {
     sockets: Mutex<Vec<(Service, ListenAddress, ListenSocket)>>,
@@ -144,8 +144,8 @@ impl Ports {
         Some(port)
     }
 
-    /// Creates the ports for a test, and reserves a peer port. That port refuses connections until the member starts,
-    /// so that members which start earlier do not wait for a response.
+    /// Creates the ports for a test, and reserves a peer port. The peer port refuses connections until the member
+    /// starts, so that members which start earlier do not wait for a response from this member.
     #[cfg(test)]
     pub(crate) fn for_peers() -> (Self, u16) {
         static RESERVED: Mutex<Vec<tokio::net::TcpSocket>> = Mutex::new(Vec::new());
@@ -169,7 +169,7 @@ impl Ports {
 /// Binds every configured address. Must be called within a tokio runtime.
 ///
 /// # Errors
-/// [`StartError::Io`] names the address; [`StartError::Tls`], [`StartError::NoCertificate`].
+/// [`StartError::Io`], which includes the address, [`StartError::Tls`] or [`StartError::NoCertificate`].
 pub(crate) fn bind_all(
     config: &Config,
     port_tls: &TlsSettings,
@@ -215,7 +215,7 @@ pub(crate) fn bind_all(
     Ok(bound)
 }
 
-/// Accepts connections until the server stops. `dispatch` sends each of them to a thread.
+/// Accepts connections until the server stops. `dispatch` passes each connection to a thread.
 pub(crate) async fn accept(
     bound: Listener,
     mut stop: watch::Receiver<bool>,
@@ -261,7 +261,8 @@ pub(crate) async fn accept(
     }
 }
 
-/// Skips connections closed while in the backlog during startup. Their stale writes would overwrite newer ones.
+/// Accepts the next connection. Skips connections that the client closed while they waited in the backlog during
+/// startup, because the stale write requests buffered in such a connection could overwrite newer writes.
 async fn accept_tcp(
     listener: &tokio::net::TcpListener,
     has_backlog: &mut bool,
@@ -269,8 +270,8 @@ async fn accept_tcp(
     while *has_backlog
         && let Poll::Ready(accepted) = poll_fn(|cx| Poll::Ready(listener.poll_accept(cx))).await
     {
-        // tokio assumes that a newly accepted socket is ready. Registering it again yields its real readiness, without
-        // waiting.
+        // tokio assumes that a newly accepted socket is ready. Registering the socket with tokio again reveals its
+        // actual readiness without waiting.
         let stream = TcpStream::from_std(accepted?.0.into_std()?)?;
         if !stream.ready(Interest::READABLE | Interest::WRITABLE).await?.is_read_closed() {
             return Ok(stream);
@@ -300,8 +301,8 @@ pub(crate) async fn serve(
     let result = match stream {
         AcceptedStream::Tcp(stream) => match TcpStream::from_std(stream) {
             Ok(stream) => {
-                // Without this option, small responses wait for acknowledgements. A socket that refuses the option still
-                // works.
+                // Without `TCP_NODELAY`, small responses wait for TCP acknowledgements. Errors are ignored, because the
+                // socket also works without the option.
                 let _ = stream.set_nodelay(true);
                 let _ = set_keepalive(&stream);
                 #[cfg(target_os = "linux")]

@@ -49,7 +49,8 @@ pub(crate) fn report(
         "network-threads" = network_threads,
         "requests-bytes" = budgets.requests,
         "answers-bytes" = budgets.responses,
-        // These are parts of the response budget. Windows and complete read responses share one part.
+        // The next three values are parts of the response budget. The part for read responses is shared by responses
+        // that are built in windows and by complete responses, so the first two values both include that part.
         "windows-bytes" = budgets.read_responses(),
         "whole-answers-bytes" = budgets.read_responses() + budgets.write_responses(),
         "unsent-bytes" = budgets.unsent(),
@@ -61,15 +62,16 @@ pub(crate) fn report(
     );
 }
 
-/// Limits a socket's unsent bytes. A cgroup also counts socket buffers, and a client that does not read leaves
-/// megabytes there. Bytes in flight are not limited, because a small send buffer would slow down distant clients.
+/// Limits the unsent bytes in a socket's send buffer. Socket buffers count towards a cgroup's memory limit, and a
+/// client that stops reading leaves megabytes in the send buffer. Bytes in flight are not limited, because a small send
+/// buffer would slow down clients with a high latency.
 #[cfg(target_os = "linux")]
 pub(crate) fn limit_socket(stream: &tokio::net::TcpStream, limit: Option<usize>) {
     /// The number of sockets that would use up the memory limit if all their buffers were full.
     const SOCKETS: usize = 4096;
     if let Some(limit) = limit {
         let bytes = (limit / SOCKETS).clamp(32 << 10, 4 << 20) as u32;
-        // A socket that refuses the option still works.
+        // The error is ignored, because the socket also works without the option.
         let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(bytes);
     }
 }
@@ -81,17 +83,17 @@ pub(crate) fn limit_receive_buffer(socket: BorrowedFd<'_>, limit: usize) {
     /// The number of sockets that would use up the memory limit if all their buffers were full. Linux doubles the
     /// requested buffer size.
     const SOCKETS: usize = 1024;
-    /// Larger buffers are left to the kernel: a fixed size slows down distant clients, and such a buffer would hold a
-    /// whole request anyway.
+    /// From this size on, the kernel is left to size the buffer. A fixed size slows down clients with a high latency,
+    /// and a buffer this large would hold a whole request anyway.
     const BYTES_MAX: usize = 1 << 20;
     let bytes = (limit / SOCKETS / 2).max(64 << 10);
     if bytes < BYTES_MAX {
-        // A socket that refuses the option still works.
+        // The error is ignored, because the socket also works without the option.
         let _ = socket2::SockRef::from(&socket).set_recv_buffer_size(bytes);
     }
 }
 
-/// Warns when the key index needs half of the limit, and again each time it has grown by a quarter.
+/// Warns when the key index needs half of the memory limit, and again each time the index has grown by a quarter.
 pub(crate) async fn monitor_key_memory(
     member: Arc<MemberState>,
     mut stopped: watch::Receiver<bool>,

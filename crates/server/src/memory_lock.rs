@@ -49,17 +49,18 @@ pub(crate) fn lock_memory(config: &Config) -> Result<(), StartError> {
 /// The part of the memory that is locked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Locked {
-    /// All present and future memory.
+    /// All memory that is mapped now or in the future.
     Everything,
-    /// Only the present memory.
+    /// Only the memory that is mapped now.
     Present {
         /// The process's limit on locked memory.
         limit_bytes: u64,
     },
 }
 
-/// Locks as much memory as is safe. A process that later reaches the lock limit cannot allocate, and dies. This
-/// function probes whether the limit applies, because the capability that lifts it has no effect in a user namespace.
+/// Locks as much memory as is safe. If future mappings are locked too, a process that reaches the limit on locked
+/// memory cannot allocate, and dies. `CAP_IPC_LOCK` lifts the limit, but has no effect in a user namespace, so this
+/// function tests whether the limit applies.
 fn lock(
     limit: Option<u64>,
     lock_all: &dyn Fn(MlockAllFlags) -> Result<(), Errno>,
@@ -69,8 +70,8 @@ fn lock(
         lock_all(present | MlockAllFlags::FUTURE)?;
         return Ok(Locked::Everything);
     };
-    // Reserve address space without using memory. That puts the process above the limit, so the call shows whether the
-    // limit applies.
+    // Reserve address space without using memory. The mapped size then exceeds the limit, so `lock_all` succeeds only
+    // if the limit does not apply.
     let mut beyond: Vec<u8> = Vec::new();
     let bytes = usize::try_from(limit_bytes);
     if bytes.is_ok_and(|bytes| beyond.try_reserve_exact(bytes).is_ok()) {

@@ -1,6 +1,7 @@
 //! Read-only checks before a migration from etcd: certificates, memory locking, and the releases that the peers run.
 //!
-//! A rehearsal, `migrate --check` and the start all call [`check_move`]. They differ only in whether they query peers.
+//! A rehearsal, `migrate --check` and server startup all call [`check_move`]. They differ only in whether they query
+//! peers.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -18,15 +19,15 @@ use tokio::task::JoinSet;
 
 use crate::tls_settings::read_only_dialer;
 
-/// Response timeout for a peer whose release can prevent the start.
+/// Timeout for querying a peer's etcd release, when the answer can prevent startup.
 const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
-/// Returns the response timeout for a peer whose release can only cause a warning.
+/// Returns the timeout for querying a peer's etcd release, when the answer can only cause a warning.
 fn peer_timeout(config: &Config) -> Duration {
     config.election_timeout.saturating_mul(2).clamp(Duration::from_secs(2), PEER_TIMEOUT_MAX)
 }
 
-/// Returns the reasons why a start would reject the certificates or the token keys. Generates no certificates.
+/// Returns the reasons why startup would reject the certificates or the token keys. Generates no certificates.
 pub fn refused_certificates(config: &Config) -> Vec<String> {
     let sides = [("clients", &config.client_tls.info), ("members", &config.peer_tls.info)];
     let refused =
@@ -192,8 +193,8 @@ enum Peer {
     },
     /// Nothing is listening at the peer's URLs.
     Stopped,
-    /// The peer's release could not be determined. This does not prevent the start, because its machine may be off, or
-    /// etched may be converting its directory.
+    /// The peer's release could not be determined. This does not prevent startup, because the peer's machine may be
+    /// off, or etched may be converting the peer's data directory.
     Unknown,
 }
 

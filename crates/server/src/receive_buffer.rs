@@ -1,8 +1,8 @@
 //! Decides which HTTP/1 connections get a fixed receive buffer under a memory limit.
 //!
-//! A fixed buffer costs a distant client many round trips for a large request, and permanently disables the kernel's
-//! auto-tuning. A connection therefore gets one only when it sends a lot of data. The first few connections that send
-//! large requests are exempt.
+//! With a fixed buffer, a large request needs many round trips, which slows down a client with a high latency. Fixing
+//! the size also permanently disables the kernel's auto-tuning. A connection's buffer is therefore fixed only when the
+//! client sends a lot of data. The first few connections that send large requests are exempt, and each holds a permit.
 
 use std::cell::OnceCell;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,12 +13,14 @@ use hyper::body::Body;
 
 /// A body of this size fits into the smallest fixed buffer.
 const SMALL_BODY_MAX: u64 = 64 << 10;
-/// A larger body always gets a fixed buffer. With default settings, the largest request is half this size in JSON.
+/// The buffer is always fixed for a body above this size. With default settings, the largest request is half this size
+/// when encoded as JSON.
 const LARGE_BODY_MAX: u64 = 4 << 20;
-/// One connection per this many bytes of the memory limit keeps its auto-tuned buffer. All others get a fixed buffer.
+/// Bytes of the memory limit per permit. A connection with a permit keeps its auto-tuned buffer for large requests. A
+/// connection that cannot acquire a permit gets a fixed buffer.
 const LIMIT_PER_PERMIT: usize = 16 << 20;
 
-/// The permits that the connections of this process hold.
+/// The number of permits that the connections of this process hold.
 static PERMITS: AtomicUsize = AtomicUsize::new(0);
 
 struct Permit(&'static AtomicUsize);
@@ -32,7 +34,7 @@ impl Drop for Permit {
 /// The state of one connection.
 pub(crate) struct ReceiveBuffer {
     permits: &'static AtomicUsize,
-    /// Decided at the first large request.
+    /// The result of the attempt to acquire a permit, which is made once, at the first large request.
     permit: OnceCell<Option<Permit>>,
 }
 

@@ -22,13 +22,13 @@ use tokio::sync::oneshot::{self, Receiver};
 use crate::listen::Ports;
 use crate::run::{RunningMember, start_on};
 
-/// Timeout for an event that usually comes soon. It is long, because the machine may be busy.
+/// Timeout for an event that usually happens quickly. The timeout is long because the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// After this time, a write is tried again on another member.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// The real disk, except that a sync does nothing but block while the gate is closed. Real fsyncs could stall a member
-/// at any time.
+/// The real disk with fake syncs. A sync writes nothing, and blocks while the gate is closed. Real fsyncs are avoided
+/// because they could stall a member at any time.
 #[derive(Clone)]
 struct StallingDisk(Arc<Gate>);
 
@@ -279,7 +279,7 @@ fn a_leader_whose_disk_stalls_for_a_second_under_load_goes_on_leading_and_acknow
 /// etcd issue 15247.
 #[test]
 fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer() {
-    // No follower wants to lead, so the leader does not hand over during the stall.
+    // All members avoid leadership, so the leader does not transfer leadership during the stall.
     let features = vec![Feature { name: "AvoidLeadership", beta: false, enabled: true }];
     let cluster = Cluster::start_as(&Config { features, ..Config::default() });
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 2 };

@@ -7,8 +7,8 @@ pub(crate) use crate::memory_lock::lock_memory;
 /// that.
 pub(crate) const CAN_BIND_TWICE: bool = cfg!(target_os = "linux");
 
-/// Disables transparent huge pages for this process, because they double its memory use. mimalloc's `no_thp` only stops
-/// requesting them, and many distributions enable them without a request.
+/// Disables transparent huge pages for this process, because they double its memory use. mimalloc's `no_thp` option is
+/// not enough: it only stops mimalloc from requesting huge pages, and many distributions enable them by default.
 pub fn disable_huge_pages() {
     // A sandbox may refuse the call.
     #[cfg(target_os = "linux")]

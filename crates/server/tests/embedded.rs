@@ -11,7 +11,7 @@ use etched_server::{Config, Handle, Listen, start, start_cluster};
 /// Timeout for every cluster operation in these tests.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Settings of the members `m0` to `m2`, whose log keeps few entries.
+/// Returns the settings of the members `m0` to `m2`. These members retain only a few raft log entries.
 fn cluster(directory: &Path) -> [Config; 3] {
     ["m0", "m1", "m2"].map(|name| Config {
         name: name.to_owned(),
@@ -202,12 +202,12 @@ fn possessions() -> [usize; 3] {
     [threads, list("/proc/self/fd").count(), pages.expect("a number") * 4096]
 }
 
-/// `ETCHED_STARTS=1000` makes it a longer test.
+/// Set `ETCHED_STARTS=1000` for a longer run.
 #[test]
 fn members_that_have_stopped_leave_nothing_in_their_process() {
     let Some(starts) = std::env::var("ETCHED_STARTS_HERE").ok().and_then(|n| n.parse().ok()) else {
-        // Run in a separate process, because other tests start threads and open files. Like most programs, that process
-        // has a lower limit on open files than the system allows.
+        // Run in a separate process, because other tests start threads and open files. As with most programs, the soft
+        // limit on open files of that process is below the hard limit.
         let program = std::env::current_exe().expect("this test");
         let test = "members_that_have_stopped_leave_nothing_in_their_process";
         let starts = std::env::var("ETCHED_STARTS").unwrap_or_else(|_| "40".to_owned());

@@ -2,10 +2,12 @@
 //!
 //! ```text
 //! leaf ──> in the CA file itself? ──yes──────────────────────────────────┐
-//!            └─no──> search for issuers: signature, time, path length ──> whole chain: policies, usages, name constraints
+//!            └─no──> search for issuers: signature, time, path length ──> whole chain: policies, usages,
+//!                                                                                     name constraints
 //! ```
-//! The rules are Go's, and so etcd's, apart from [`OnlyInGo`](crate::x509::rejection::OnlyInGo). The search is depth-first,
-//! tries trusted CAs before those that were sent, and ends with the first valid chain. Host names are not compared here.
+//! The rules are those of Go, and therefore of etcd, except for [`OnlyInGo`](crate::x509::rejection::OnlyInGo). The
+//! search is depth-first, tries trusted CAs before the CAs sent in the handshake, and ends with the first valid chain.
+//! Host names are not compared here.
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 
@@ -62,7 +64,8 @@ pub(crate) fn verify(
         if !intermediates[..position].contains(der) {
             match parse_sent(der) {
                 Ok(certificate) => sent.push(certificate),
-                // Unlike in Go, an unusable certificate matters only if no valid chain exists without it.
+                // Unlike in Go, an unusable intermediate certificate causes an error only if the remaining certificates
+                // form no valid chain.
                 Err(reason) => unusable = unusable.or(Some(reason)),
             }
         }
@@ -132,14 +135,16 @@ impl Search<'_> {
         Err(reason)
     }
 
-    /// Checks that `issuer` has signed the last certificate of the chain, and was allowed to.
+    /// Checks that `issuer` has signed the last certificate of the chain, and that `issuer` is allowed to sign
+    /// certificates.
     fn check_issuer(
         &self,
         chain: &[&Certificate<'_>],
         issuer: &Certificate<'_>,
         is_root: bool,
     ) -> Result<(), Rejection> {
-        // Unlike in Go, a self-signed certificate may be renewed with its key while the old one is still trusted.
+        // Unlike in Go, a self-signed certificate that was renewed with the same key is accepted while the old
+        // certificate is still trusted.
         let is_renewal = is_root && chain.len() == 1;
         if !is_renewal && is_repeated(chain, issuer) {
             return Err(Rejection::UnknownAuthority);
@@ -171,7 +176,8 @@ impl Search<'_> {
     }
 }
 
-/// Returns the certificates whose subject matches the issuer of `issued`. Key identifiers affect only the order.
+/// Returns the certificates whose subject matches the issuer of `issued`. Key identifiers are used only to sort the
+/// result, not to filter it.
 fn candidates<'a, 'b>(
     all: &'a [Certificate<'b>],
     issued: &Certificate<'_>,
@@ -187,8 +193,9 @@ fn candidates<'a, 'b>(
     found.into_iter()
 }
 
-/// Whether the chain already has a certificate with this subject, key and alternative names. CAs that have signed each
-/// other would otherwise form a loop. As in Go, the search ends at the first pair in which one has no alternative names.
+/// Whether the chain already contains a certificate with the same subject, key and alternative names as `issuer`.
+/// Without this check, CAs that have signed each other would form a loop. As in Go, the result is false as soon as a
+/// certificate matches in subject and key, and exactly one of the two certificates has no alternative names.
 fn is_repeated(chain: &[&Certificate<'_>], issuer: &Certificate<'_>) -> bool {
     let names = issuer.extensions.names.encoded;
     chain
@@ -200,8 +207,8 @@ fn is_repeated(chain: &[&Certificate<'_>], issuer: &Certificate<'_>) -> bool {
         == Some(names)
 }
 
-/// Ranks a rejection by how much it says about the chain that the sender intended. A bad signature may just mean a
-/// different CA with the same name.
+/// Ranks a rejection by how much it says about the chain that the sender intended. A bad signature ranks low, because
+/// the tried issuer may just be a different CA with the same name.
 const fn specificity(reason: Rejection) -> u8 {
     match reason {
         Rejection::UnknownAuthority => 0,

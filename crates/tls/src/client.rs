@@ -43,7 +43,7 @@ pub struct Client {
 #[derive(Clone)]
 struct LoadedConfig {
     credentials: Credentials,
-    /// The system CAs. There are many, so they are not loaded until the first TLS connection.
+    /// The system CAs. They are not loaded until the first TLS connection, because there are many of them.
     system: Option<Reloadable<Arc<Roots>>>,
     /// None if the configuration must be rebuilt from the files.
     config: Option<Arc<ClientConfig>>,
@@ -94,7 +94,7 @@ impl Client {
         Ok(Self { system, server_name: None, allowed, provider, versions, current })
     }
 
-    /// Also validates renewed files against `expected`.
+    /// Adds the requirements in `expected` to the checks for renewed certificate files.
     #[must_use]
     pub fn renewing_for(self, expected: Expected) -> Self {
         locked(&self.current).value.credentials.rules.expected = expected;
@@ -164,7 +164,7 @@ impl Client {
 
 #[derive(Debug)]
 struct ServerVerifier {
-    /// None skips the verification of the chain and the host name.
+    /// The trusted CAs. If this is `None`, neither the chain nor the host name is verified.
     roots: Option<Arc<Roots>>,
     /// Overrides the host in the URL.
     server_name: Option<ServerName<'static>>,

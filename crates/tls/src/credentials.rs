@@ -1,8 +1,9 @@
-//! The certificate, key and CAs that one side currently uses, and the rules for replacing them.
+//! The certificate, key and CAs that a TLS server or client currently uses, and the rules for replacing them.
 //!
 //! Other programs renew these files, and may fail halfway. A changed file is therefore rejected if it has a fault that
-//! the current one does not have. A rejected file is rechecked every second, because the passage of time or a change to
-//! another file may make it valid. At startup there is nothing to compare with, so faulty files are used, as in etcd.
+//! the version in use does not have. A rejected file is rechecked every second, because the passage of time or a change
+//! to another file may make it valid. At startup there is no earlier version to compare with, so faulty files are used,
+//! as in etcd.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,7 +50,8 @@ pub(crate) struct RenewalPolicy {
 }
 
 impl Credentials {
-    /// Loads the certificate and key in `own`, which are presented for `purpose`, and the CA file.
+    /// Loads the CA file, and the certificate and key at the paths in `own`. `purpose` says whether the certificate is
+    /// presented by a client or by a server.
     pub(crate) fn new(
         info: &TlsInfo,
         own: Option<(&Path, &Path)>,
@@ -162,8 +164,8 @@ impl RenewalPolicy {
         if new.is_empty() {
             return Some("the file has no certificate");
         }
-        // A file that retains some CA was edited on purpose. A removed CA may be compromised, so the removal takes
-        // effect even if it locks everyone out.
+        // If the new file still contains one of the old CAs, it was edited on purpose. A removed CA may be compromised,
+        // so the removal takes effect even if it locks everyone out.
         if new.certificates().any(|certificate| old.contains(certificate)) {
             return None;
         }
@@ -197,8 +199,8 @@ impl RenewalPolicy {
             .or_else(|| self.missing_intermediate(old, new, roots))
     }
 
-    /// Detects a renewal that drops the intermediate CA. The CAs that clients trust are unknown, but clients that were
-    /// sent an intermediate before still need it.
+    /// Detects a renewed certificate file that no longer includes the intermediate CA. The server cannot know which CAs
+    /// its clients trust, so it assumes that they still need an intermediate that was sent before.
     fn missing_intermediate(
         &self,
         old: &KeyPair,
@@ -215,7 +217,8 @@ impl RenewalPolicy {
         is_lost.then(|| "the file lacks a valid certificate of the intermediate CA".to_owned())
     }
 
-    /// Runs each check on a key pair, and returns an error message for each failure. The order is fixed.
+    /// Runs each check on a key pair, and returns an error message for each failure. Each check has a fixed position in
+    /// the array, so that the results for two pairs can be compared.
     fn faults(&self, pair: &KeyPair, roots: Option<&Roots>) -> [Option<String>; 6] {
         let Expected { hosts, is_mutual } = &self.expected;
         let chain = &pair.certified.cert;
@@ -245,7 +248,7 @@ impl RenewalPolicy {
     }
 }
 
-/// The name of the leaf's issuer, and whether the chain has a valid intermediate CA of that name.
+/// Returns the name of the leaf's issuer, and whether the chain contains a valid intermediate CA with that name.
 fn issuer<'a>(chain: &'a [CertificateDer<'_>]) -> Option<(&'a [u8], bool)> {
     let mut parsed = chain.iter().filter_map(|der| Fields::parse(der).ok());
     let name = parsed.next()?.issuer;

@@ -37,7 +37,7 @@ pub enum Error {
     /// The name is not a known cipher suite.
     #[error("unexpected TLS cipher suite {0:?}")]
     UnknownSuite(String),
-    /// All configured cipher suites are supported only by Go.
+    /// None of the configured cipher suites is supported by etched, although Go supports them.
     #[error("TLS cipher suite {name:?} is not supported by etched; it has: {known}")]
     SuiteNotHere {
         /// The requested suite.
@@ -61,7 +61,7 @@ pub enum Error {
         /// What is wrong with the content.
         reason: String,
     },
-    /// A changed file was rejected because it would not work, while the version in use does.
+    /// A changed file was rejected because it has a fault that the version in use does not have.
     #[error("{}: {reason}", path.display())]
     Unfit {
         /// The file.

@@ -18,14 +18,14 @@ use crate::{Identity, go_errors};
 pub(crate) const DAY: i64 = 86_400;
 /// Warnings begin this many seconds before an expiry. Tools that renew certificates usually do so 30 days before it.
 const WARNING_PERIOD: i64 = 28 * DAY;
-/// A certificate with at most this lifetime is assumed to be renewed automatically. Warnings about it begin in the last
-/// quarter of its lifetime.
+/// A certificate with at most this lifetime is assumed to be renewed automatically. Expiry warnings for such a
+/// certificate begin in the last quarter of its lifetime.
 const SHORT_LIFETIME: i64 = 3 * DAY;
 /// Names are truncated to this many characters.
 const NAME_MAX: usize = 64;
-/// Maximum number of callers tracked. Beyond that, the one that expires last is evicted.
+/// Maximum number of caller certificates that are tracked. At this limit, the certificate that expires last is evicted.
 const CALLERS_MAX: usize = 256;
-/// Maximum number of CAs, and of callers, in a report. Those that expire last are omitted.
+/// Maximum number of CAs, and maximum number of callers, in a report. The certificates that expire last are omitted.
 const REPORTED_MAX: usize = 16;
 
 /// The expiry of one certificate. Ordered by time, earliest first.
@@ -33,7 +33,8 @@ const REPORTED_MAX: usize = 16;
 pub struct Expiry {
     /// Seconds since 1970.
     pub time: i64,
-    /// The common name, or else the first host name, organizational unit or organization, or else the serial number.
+    /// The certificate's common name. The fallbacks are, in order: the first host name, the organizational unit, the
+    /// organization and the serial number.
     pub name: String,
     /// The certificate's total lifetime in seconds.
     life: i64,
@@ -108,8 +109,9 @@ pub(crate) fn earliest<'a>(all: impl Iterator<Item = &'a Expiry>) -> Vec<Expiry>
 #[derive(Debug, Clone, Default)]
 pub struct Presence(Arc<()>);
 
-/// The last accepted certificate for each name, plus those still in use by connections from other addresses. A
-/// connection can last for months, so distant expiries are tracked too.
+/// The certificates of callers: for each name, the certificate that was accepted last, and any certificate that an open
+/// connection from another address still uses. A connection can last for months, so certificates that expire far in the
+/// future are tracked too.
 #[derive(Debug, Default)]
 pub(crate) struct CallerCertificates(Vec<Caller>);
 
@@ -118,7 +120,7 @@ struct Caller {
     expiry: Expiry,
     address: Option<IpAddr>,
     presence: Presence,
-    /// Whether this is the most recent address to present a certificate with this name.
+    /// Whether `address` is the most recent address that presented a certificate with this name.
     is_last: bool,
 }
 

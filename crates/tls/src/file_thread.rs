@@ -1,26 +1,28 @@
 //! A value loaded from the file system, for threads that must not block on a hung mount.
 //!
 //! Even `stat` blocks for as long as a file server is unreachable. A separate thread therefore updates a copy of the
-//! value while the caller waits. If the update is late, the previous value stays in use, and no caller waits again
-//! until that update finishes. Token keys and data volume sizes use this too.
+//! value while the caller waits for a limited time. An update that exceeds this time is called late. While a late
+//! update is running, the previous value remains in use, and callers do not wait. This type is also used for the keys
+//! of auth tokens and for the sizes of data volumes.
 
 use std::sync::mpsc::{self, Receiver, SendError, Sender, TryRecvError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// An update counts as late after this many timed-out waits. With a single long wait, a pause of the whole process
-/// would be mistaken for a slow file system.
+/// An update counts as late after this many waits have timed out. Several short waits are used because, with a single
+/// long wait, a pause of the whole process would be mistaken for a slow file system.
 const WAITS_MAX: usize = 10;
-/// Length of one wait. The total is far shorter than the default election timeout. Tests use a longer wait to tolerate
-/// an overloaded machine.
+/// Duration of one wait. All waits together are far shorter than the default election timeout. Tests use a longer wait
+/// to tolerate an overloaded machine.
 const WAIT: Duration = Duration::from_millis(if cfg!(test) { 200 } else { 25 });
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A value, and the thread that updates it. The thread starts with the first update, and has one job at a time.
+/// A value, and the thread that updates it. The thread is started by the first update, and runs one job at a time.
 #[derive(Debug)]
 pub struct FileThread<T> {
-    /// The result of the last update. A late update overwrites changes that were made here in the meantime.
+    /// The result of the last update. When a late update finishes, it overwrites any changes that were made directly to
+    /// this field in the meantime.
     pub value: T,
     name: &'static str,
     thread: Option<(Sender<Job>, JoinHandle<()>)>,

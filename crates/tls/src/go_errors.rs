@@ -77,8 +77,8 @@ pub fn describe_rejection(error: &RustlsError, first: &[u8]) -> String {
     }
 }
 
-/// Describes what the client's offer lacks. Old versions are checked separately, because rustls checks a client's
-/// extensions before its versions.
+/// Describes why the client's offer is incompatible with the server. An offer of only outdated TLS versions is detected
+/// separately, because rustls checks the extensions first and would report a missing extension instead.
 fn describe_incompatibility(problem: &PeerIncompatible, offer: &ClientOffer) -> String {
     use PeerIncompatible as P;
     const TLS_1_2: u16 = 0x0303;
@@ -114,8 +114,8 @@ fn hex(numbers: &[u16]) -> String {
 /// A placeholder host name that identifies errors created by [`bad_certificate`]. No real host has this name.
 const CUSTOM_REASON_MARKER: &str = "reason.invalid";
 
-/// Rejects a certificate with a custom reason and the "bad certificate" alert that Go sends. rustls derives the alert
-/// from the error, and this is the only error with that alert that can carry text.
+/// Rejects a certificate with a custom reason, and with the "bad certificate" alert that Go sends. rustls derives the
+/// alert from the error. `NotValidForNameContext` is the only error that maps to this alert and can carry text.
 pub(crate) fn bad_certificate(reason: String) -> RustlsError {
     let expected = ServerName::try_from(CUSTOM_REASON_MARKER).expect("it is a name");
     CertificateError::NotValidForNameContext { expected, presented: vec![reason] }.into()
@@ -155,7 +155,7 @@ pub(crate) fn wrong_host(
     CertificateError::NotValidForNameContext { expected: expected.to_owned(), presented }.into()
 }
 
-/// Why a handshake failed, on either side.
+/// Describes why a handshake failed, on either the client or the server side.
 pub fn describe_error(error: &RustlsError) -> String {
     match error {
         RustlsError::InvalidCertificate(CertificateError::NotValidForNameContext {

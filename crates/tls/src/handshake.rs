@@ -1,6 +1,7 @@
 //! Verifies the signature with which a peer proves in the handshake that it holds the key of its certificate.
 //!
-//! rustls's functions for this parse the certificate by stricter rules than Go's, so the key comes from [`crate::x509`].
+//! The rustls functions for this check parse the certificate by stricter rules than Go does, so the public key is
+//! extracted with [`crate::x509`] instead.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};

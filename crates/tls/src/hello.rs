@@ -1,15 +1,17 @@
 //! Accepts clients that send an invalid server name in their handshake, such as `etcd-` or `host:2379`.
 //!
-//! etcd accepts them, since it shows everybody the same certificate. rustls ends their handshake, and its version 0.23
-//! has no setting for it. For such a client, rustls gets a ClientHello in which the server_name extension has an
-//! unknown number, so rustls ignores the name:
+//! etcd accepts these clients, because it presents the same certificate for every server name. rustls aborts the
+//! handshake, and version 0.23 has no setting to prevent that. For such a client, the ClientHello is therefore
+//! rewritten: the server_name extension gets an unknown extension number, so that rustls ignores the name.
 //!
 //! ```text
-//! as sent ──(number of the extension)──> rustls ──> hash over all messages <──(as sent)──┘
+//! original ClientHello ──┬──(change the extension number)──> rustls
+//!                        └──(unchanged)────────────────────> transcript hash
 //! ```
-//! Both sides verify that they have the same transcript hash, so the hash must get the original ClientHello. The
-//! original is substituted only for input that equals the whole rewritten ClientHello, including the client's 32 random
-//! bytes. All other input is hashed unchanged, so the transcript still covers exactly the bytes that the client sent.
+//! Both sides verify that they have the same transcript hash, so the hash must be computed over the original
+//! ClientHello. The original is substituted only for hash input that equals the whole rewritten ClientHello, including
+//! the client's 32 random bytes. All other input is hashed unchanged, so the transcript still covers exactly the bytes
+//! that the client sent.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -81,7 +83,8 @@ impl Hello {
     }
 }
 
-/// Reassembles the ClientHello from its records. None unless they hold exactly that message.
+/// Reassembles the ClientHello from TLS records. Returns `None` unless the leading handshake records contain exactly
+/// one ClientHello.
 fn reassemble_client_hello(connection: &[u8]) -> Option<Vec<u8>> {
     let mut message = Vec::new();
     let mut rest = connection;
@@ -101,7 +104,8 @@ fn server_name(message: &[u8]) -> Option<(usize, String)> {
     let (at, content) = find_extension(message, extensions, SERVER_NAME)?;
     let later = message.get(at + SERVER_NAME.len() + 2 + content.len()..)?;
     if find_extension(message, later, SERVER_NAME).is_some() {
-        // TLS forbids a duplicate extension. If the first were hidden, rustls could not reject the message.
+        // TLS forbids duplicate extensions. If the first server_name extension were hidden, rustls would not notice the
+        // duplicate, and would accept the message.
         return None;
     }
     // Hide only a list with exactly one host name. Any other list is left for rustls to validate.
@@ -112,7 +116,7 @@ fn server_name(message: &[u8]) -> Option<(usize, String)> {
 
 /// Returns the encoded cipher suites and extensions of a ClientHello.
 fn suites_and_extensions(message: &[u8]) -> Option<(&[u8], &[u8])> {
-    // Type and length, version, random bytes.
+    // Skip the message type and length, the version, and the random bytes.
     let rest = message.get(4 + 2 + 32..)?;
     let (_session, rest) = split_length_prefixed(rest, 1)?;
     let (suites, rest) = split_length_prefixed(rest, 2)?;

@@ -33,7 +33,8 @@ impl Identity {
         })
     }
 
-    /// Whether the certificate is for `host`, a name or an address. The common name does not count, as in Go.
+    /// Whether the certificate is valid for `host`, which is a host name or an IP address. As in Go, the common name is
+    /// ignored.
     pub fn matches_host(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         if let Ok(address) = bare.parse::<IpAddr>() {
@@ -54,7 +55,7 @@ impl Identity {
     }
 }
 
-/// Compares label by label. A `*` matches the entire first label.
+/// Whether `host` matches `pattern`, compared label by label. A `*` in the pattern matches the entire first label.
 fn matches(pattern: &str, host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     if pattern.is_empty() || host.is_empty() {

@@ -42,7 +42,7 @@ pub struct TlsInfo {
     pub min_version: Option<Version>,
     /// The maximum version. `None` means the newest supported.
     pub max_version: Option<Version>,
-    /// Do not compare a client's certificate with its address.
+    /// Disables the check that the names in a client's certificate match the client's address.
     pub skip_client_san_verification: bool,
 }
 

@@ -16,7 +16,8 @@
 //!
 //! This crate knows nothing about sockets, HTTP or gRPC. The server drives rustls with the configurations built here.
 
-// On Windows, the build must end with the message of `etched-proto`, and not with errors of this crate.
+// Compile nothing on Windows, so that the build fails with the message from `etched-proto` instead of errors from this
+// crate.
 #![cfg(not(windows))]
 
 mod chain;

@@ -1,7 +1,7 @@
 //! Finds certificates that work with etcd but would lock clients or members out of etched.
 //!
 //! Only the configured files can be checked. Problems that also affect etcd, such as an expired certificate, are not
-//! reported. Neither are unreadable files, for which [`crate::Server::new`] fails.
+//! reported. Unreadable files are not reported either, because [`crate::Server::new`] already fails for them.
 
 use std::path::{Path, PathBuf};
 
@@ -21,7 +21,8 @@ pub struct Lockout {
     reason: OnlyInGo,
 }
 
-/// Checks that the CA file has a key that etched supports. Loading the file logs a warning for each other key.
+/// Checks that at least one CA in the CA file has a key that etched supports. Loading the file logs a warning for each
+/// unsupported key.
 pub fn unsupported_authorities(info: &TlsInfo) -> Option<Lockout> {
     let path = info.trusted_ca_file.as_deref()?;
     let roots = Roots::load(path).ok()?;
@@ -54,7 +55,8 @@ pub fn unsupported_member_chain(info: &TlsInfo) -> Option<Lockout> {
         .or_else(|| check(info.client_cert_file.as_deref().unwrap_or(served), Purpose::Client))
 }
 
-/// Whether etched can open a TLS connection to a host of this name. Go also accepts names such as `etcd.1`.
+/// Whether etched can open a TLS connection to a host with this name. Go is less strict, and also accepts names such as
+/// `etcd.1`.
 pub fn is_valid_server_name(host: &str) -> bool {
     ServerName::try_from(host).is_ok()
 }

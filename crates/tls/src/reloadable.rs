@@ -13,8 +13,8 @@ use crate::Error;
 
 /// A generous bound on the interval within which two changes of a file may leave the same timestamp.
 const TIMESTAMP_GRANULARITY: Duration = Duration::from_secs(2);
-/// Delay before retrying after a failure that may clear without a file change: the file was unreadable, or is not valid
-/// yet.
+/// Delay before a failed load is retried. This applies to failures that may resolve without a change to the file: the
+/// file was unreadable, or its certificate is not valid yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A value and the files it came from.
@@ -63,8 +63,9 @@ struct FileMetadata {
     file_id: (u64, u64),
     bytes: u64,
     modified: (i64, i64),
-    /// The ctime, which copying a file does not preserve. It lies in the future if the clock was set back, or if a file
-    /// server's clock is ahead. In that case the time since the stamp was first seen decides.
+    /// The ctime, which is not preserved when a file is copied. The ctime lies in the future if the clock was set back,
+    /// or if a file server's clock is ahead. In that case, the age of the change is measured from when the stamp was
+    /// first seen.
     changed: (i64, i64),
 }
 
@@ -137,13 +138,14 @@ impl<T: PartialEq> Reloadable<T> {
 
     /// Reloads the files if they have changed. Returns whether the value has changed.
     ///
-    /// Files that cannot be used leave the value as it was and are reported once.
+    /// If the new files are unusable, the value remains unchanged, and the failure is logged once.
     pub(crate) fn refresh(&mut self, load: impl FnOnce() -> Result<T, Error>) -> bool {
         self.refresh_at(load, Moment::now())
     }
 
     fn refresh_at(&mut self, load: impl FnOnce() -> Result<T, Error>, now: Moment) -> bool {
-        // Taken before the files are read, so that the next check notices a change during the reading.
+        // Collect the stamps before reading the files, so that the next check detects a change that happens during the
+        // read.
         let seen = self.stat_files();
         if seen != self.seen {
             self.seen = seen;

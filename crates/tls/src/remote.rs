@@ -56,7 +56,8 @@ pub fn check_remote(
     Err(Error::Remote(format!("tls: {remote:?} does not match any of DNSNames [{names}]{why}")))
 }
 
-/// Whether a reverse lookup of the address gives a name of the certificate. A wildcard matches subdomains of any depth.
+/// Whether a reverse lookup of the address returns one of the certificate's DNS names. A wildcard matches subdomains of
+/// any depth.
 fn matches_reverse_lookup(
     identity: &Identity,
     remote: IpAddr,

@@ -1,7 +1,7 @@
 //! The revocation list: serial numbers of certificates that are refused.
 //!
-//! As in etcd, only the numbers count. The signature, the issuer and the validity of the list are ignored.
-//! etcd reads DER, and up to 3.5 also PEM.
+//! As in etcd, only the serial numbers are used. The list's signature, issuer and validity period are ignored. etcd
+//! reads lists in DER format, and up to version 3.5 also in PEM format.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -40,7 +40,8 @@ impl RevocationList {
     fn from_pem(text: &[u8]) -> Result<Option<Self>, &'static str> {
         const BEGIN: &[u8] = b"-----BEGIN X509 CRL";
         let text = files::strip_whitespace(text);
-        // The parser would skip a list that is cut short, or that does not begin at the start of a line.
+        // Split the text at each CRL header, because the PEM parser would silently skip a CRL that is truncated or does
+        // not begin at the start of a line.
         let starts = (0..text.len()).filter(|at| text[*at..].starts_with(BEGIN));
         let boundaries: Vec<usize> = starts.chain([text.len()]).collect();
         let mut all = None::<Self>;

@@ -10,7 +10,8 @@ use crate::x509::certificate::{Certificate, Fields};
 use crate::x509::rejection::Rejection;
 use crate::{Error, files};
 
-/// Seconds after which an expired CA is no longer reported, if the file has a valid one. Bundles often keep old CAs.
+/// Seconds after its expiry at which a CA is no longer reported, provided that the file also contains a valid CA. CA
+/// bundles often retain old CAs.
 const EXPIRED_REPORT_PERIOD: i64 = 7 * DAY;
 
 /// Certificates that a CA file trusts.
@@ -52,7 +53,7 @@ impl Roots {
         Ok(all)
     }
 
-    /// Trusts those of the certificates that can be parsed.
+    /// Creates a trusted set from the certificates, skipping any that cannot be parsed.
     pub(crate) fn from_parsable(
         certificates: impl Iterator<Item = CertificateDer<'static>>,
     ) -> Self {
@@ -97,7 +98,7 @@ impl Roots {
         self.roots.iter().filter_map(|root| Certificate::parse(&root.der).ok())
     }
 
-    /// Like [`Self::parsed`], for one encoded subject.
+    /// Like [`Self::parsed`], but returns only the certificates with this DER-encoded subject.
     pub(crate) fn with_subject(&self, subject: &[u8]) -> impl Iterator<Item = Certificate<'_>> {
         let roots = self.roots.iter().filter(move |root| root.subject == subject);
         roots.filter_map(|root| Certificate::parse(&root.der).ok())
@@ -125,7 +126,7 @@ impl Roots {
     }
 }
 
-/// Whether a trusted certificate is a CA. Fails if it is unusable both as a CA and as a leaf.
+/// Returns whether a trusted certificate is a CA. Fails if the certificate can be used neither as a CA nor as a leaf.
 fn may_sign(der: &[u8]) -> Result<bool, Rejection> {
     let certificate = Certificate::parse(der)?;
     certificate.check_critical()?;

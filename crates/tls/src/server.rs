@@ -86,7 +86,7 @@ impl Server {
         Ok(Self { info, provider, versions, current, callers: Mutex::default() })
     }
 
-    /// Also validates renewed files against `expected`.
+    /// Adds the requirements in `expected` to the checks for renewed certificate files.
     #[must_use]
     pub fn renewing_for(self, expected: Expected) -> Self {
         locked(&self.current).value.credentials.rules.expected = expected;
@@ -109,7 +109,7 @@ impl Server {
         Arc::clone(&current.config)
     }
 
-    /// Like [`Self::config`], for a client whose `hello` has a server name that must be hidden from rustls.
+    /// Like [`Self::config`], for a client whose `hello` contains a server name that must be hidden from rustls.
     ///
     /// # Errors
     /// rustls rejects the configuration. This does not depend on the client.
@@ -154,8 +154,8 @@ pub(crate) fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
     value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Loads the CRL at startup. If it is unreadable, the server still starts, but rejects every client certificate until
-/// it can be read.
+/// Loads the CRL at startup. If the CRL is unreadable, the server still starts, but rejects every client certificate
+/// until the CRL can be read.
 fn load_initial_crl(path: &Path) -> Reloadable<Option<Arc<RevocationList>>> {
     Reloadable::new(&[path], || load_crl(path)).unwrap_or_else(|error| {
         tracing::error!(%error, "no CRL: every client certificate is refused until it is there");

@@ -1,4 +1,4 @@
-//! Detects a client CA whose certificates the peer port would also accept.
+//! Detects a client CA that also issues certificates which the peer port would accept.
 
 use x509_parser::certificate::X509Certificate;
 use x509_parser::parse_x509_certificate;
@@ -27,7 +27,8 @@ fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
 
 fn covers(peer_ca: &X509Certificate<'_>, client_ca: &X509Certificate<'_>) -> bool {
     let issuer = client_ca.issuer().as_raw();
-    // Two separate roots often have the same name.
+    // Two unrelated root CAs often have the same name, so a matching issuer name is considered only for an intermediate
+    // CA.
     let is_root = issuer == client_ca.subject().as_raw();
     peer_ca.public_key().raw == client_ca.public_key().raw
         || (!is_root && issuer == peer_ca.subject().as_raw())

@@ -92,8 +92,8 @@ fn find(name: &str) -> Result<CipherSuite, Error> {
 /// Returns a crypto provider restricted to the allowed cipher suites.
 pub(crate) fn provider(info: &TlsInfo) -> Result<Arc<CryptoProvider>, Error> {
     let mut provider = aws_lc_rs::default_provider();
-    // As Go does, prefer the post-quantum key exchange. rustls sends a share of X25519 with it, so a server without it
-    // needs no second exchange.
+    // Prefer the post-quantum key exchange, as Go does. rustls also sends an X25519 key share, so a server without
+    // post-quantum support needs no extra round trip.
     provider.kx_groups.sort_by_key(|group| match group.name() {
         rustls::NamedGroup::X25519MLKEM768 => 0,
         rustls::NamedGroup::X25519 => 1,

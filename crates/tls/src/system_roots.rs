@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::files;
 use crate::roots::Roots;
 
-/// The first of these files that exists is used, unless `SSL_CERT_FILE` names another.
+/// The candidate CA bundles. The first file that exists is used, unless `SSL_CERT_FILE` specifies a different file.
 const FILES: [&str; 5] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -14,7 +14,7 @@ const FILES: [&str; 5] = [
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
-/// All files of these directories are used too, unless `SSL_CERT_DIR` names others.
+/// All files in these directories are loaded too, unless `SSL_CERT_DIR` specifies different directories.
 const DIRECTORIES: &str = "/etc/ssl/certs:/etc/pki/tls/certs";
 /// Maximum number of files read per directory. The rest are ignored.
 const FILES_MAX: usize = 4096;

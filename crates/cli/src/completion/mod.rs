@@ -1,10 +1,11 @@
-//! Scripts with which a shell completes commands, flags and their values.
+//! Generates shell completion scripts for commands, flags and flag values.
 //!
 //! ```text
 //! tables of commands and flags ──> Tool ──> bash, zsh, fish, powershell
 //! ```
-//! The scripts are generated from the tables that the parsers of arguments use, so they always match the program.
-//! Scripts of the crate clap_complete offer no files in bash, and mix flags with the commands.
+//! The scripts are generated from the same tables that the argument parsers use, so they always match the program. The
+//! clap_complete crate is not used, because its scripts do not complete file names in bash, and mix flags with
+//! commands.
 
 mod bash;
 mod fish;

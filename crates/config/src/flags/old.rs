@@ -1,8 +1,8 @@
-//! The flags of etcd 3.4 to 3.6 that etcd 3.7 lacks, and what each of them means today.
+//! The flags of etcd 3.4 to 3.6 that etcd 3.7 has removed, and how etched interprets each of them.
 
 use super::Flag;
 
-/// What became of an old flag.
+/// The current equivalent of an old flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Successor {
     /// The value is passed to this flag.
@@ -17,7 +17,8 @@ pub enum Successor {
     NoEffect(&'static str),
     /// The old flag enables the v2 API, unless its value turns it off.
     V2Api,
-    /// The old flag selects the v2 proxy. Ignoring it would start a member instead.
+    /// The old flag selects the v2 proxy. If the flag were ignored, the server would start as a member instead of a
+    /// proxy.
     V2Proxy,
     /// The old flag specifies a v2 discovery service.
     V2Discovery,

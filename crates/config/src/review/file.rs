@@ -1,6 +1,7 @@
 //! Detects the format of a settings file, and parses environment files and static pod manifests.
 //!
-//! Invariant: a file in which no settings are found is an error. Otherwise the review would pass with the defaults.
+//! Invariant: it is an error if no settings are found in a file. Otherwise the review would check the default settings,
+//! and pass.
 
 use std::path::Path;
 
@@ -59,8 +60,9 @@ fn from_variables(all: Environment) -> Result<Invocation, String> {
     Ok(Invocation { arguments, environment, ..Invocation::default() })
 }
 
-/// Whether the variable contains server arguments. Only the systemd unit can tell for certain, and the file may also
-/// hold options for other programs. A name therefore matches only if it cannot belong to another program.
+/// Whether the variable contains server arguments. Only the systemd unit shows for certain how a variable is used, and
+/// the environment file may also hold options for other programs. A variable name therefore matches only if it cannot
+/// belong to another program.
 fn has_server_flags(name: &str, value: &str) -> bool {
     const GENERIC_WORDS: [&str; 10] = [
         "ETCD",

@@ -10,11 +10,12 @@ pub struct Review {
     pub refused: Vec<String>,
     /// Why the server would start, but reject a whole class of connections that etcd accepts.
     pub lockouts: Vec<String>,
-    /// A startup condition on other members that were not contacted. The server starts if they are all stopped.
+    /// A requirement on other members that could not be verified, because they were not contacted. The server starts if
+    /// those members are all stopped.
     pub condition: Option<String>,
-    /// Warnings of the server, and what could not be checked.
+    /// The warnings that the server would log, and notes on what could not be checked.
     pub notes: Vec<String>,
-    /// The settings in the file that only etched knows.
+    /// The settings in the file that etched supports but etcd does not.
     pub etched_only: Vec<String>,
     /// The member's settings, or `None` if they are rejected.
     pub member: Option<MemberSettings>,
@@ -29,7 +30,7 @@ pub struct MemberSettings {
     pub wal_dir: Option<PathBuf>,
     /// Whether the settings come from a config file, so that flags have no effect.
     pub has_config_file: bool,
-    /// Whether `ETCD_FEATURE_GATES` is set, so that the flag would be refused.
+    /// Whether `ETCD_FEATURE_GATES` is set, in which case passing `--feature-gates` as well would be an error.
     pub has_gates_variable: bool,
     /// Whether etcd serves the v2 API with these settings.
     pub serves_v2: bool,

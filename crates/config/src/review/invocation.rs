@@ -14,7 +14,8 @@ pub(super) struct Invocation {
     pub(super) service: Option<String>,
     /// Whether the server runs in a pod. Pod volumes are not resolved.
     pub(super) is_pod: bool,
-    /// For a Compose service, the host directories mounted into it. Its other paths do not exist on the host.
+    /// For a Compose service, the host directories that are mounted into its container. All other paths in the
+    /// container do not exist on the host.
     pub(super) mounts: Option<Vec<PathBuf>>,
 }
 
@@ -28,7 +29,7 @@ pub(super) fn is_server(word: &str) -> bool {
 }
 
 impl Invocation {
-    /// Reads a command that starts the server, directly or as the only command of a shell.
+    /// Parses a command that starts the server, either directly or as the only command of a shell script.
     pub(super) fn from_command(
         command: Vec<String>,
         mut environment: Environment,
@@ -99,7 +100,7 @@ impl Invocation {
 const ADVICE: &str = "Put the settings in an environment file, with the flags in ETCD_OPTS";
 
 fn script_words(script: &str, environment: &Environment) -> Result<Vec<String>, String> {
-    // Red Hat's unit has this assignment, which is no setting of etcd.
+    // Red Hat's systemd unit contains this assignment. Remove it, because it is not an etcd setting.
     let script = variables::join_lines(script, "").replace("GOMAXPROCS=$(nproc)", "");
     if script.trim().contains(['\n', ';', '&', '|', '<', '>', '`', '(']) {
         return Err(format!("its shell script is more than one plain command. {ADVICE}"));

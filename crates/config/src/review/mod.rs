@@ -29,15 +29,15 @@ use etched_logging::Output;
 pub use findings::{Directory, MemberSettings, Review};
 use invocation::Invocation;
 
-/// Names all settings that only etched accepts.
+/// Returns the names of all settings that only etched accepts.
 pub fn all_etched_only_settings() -> Vec<String> {
     etched_only_settings(None)
 }
 
-/// Reviews the settings in a file, or the defaults.
+/// Reviews the settings in the file at `path`, or the default settings if `path` is `None`.
 ///
 /// # Errors
-/// The file cannot be read, or does not show all settings.
+/// Fails if the file cannot be read, or if the complete settings cannot be determined from it.
 pub fn review(path: Option<&Path>, directory: Option<&Directory>) -> Result<Review, String> {
     let (sender, warnings) = channel();
     let mut review = tracing::subscriber::with_default(Warnings(sender), || {
@@ -56,7 +56,8 @@ pub fn review(path: Option<&Path>, directory: Option<&Directory>) -> Result<Revi
     Ok(review)
 }
 
-/// A compose file can have several members. The directory may belong to any of them, so all must pass.
+/// Reviews all invocations. A Compose file can define several members, and `directory` may belong to any of them, so
+/// the settings of every member must pass.
 fn check_all(invocations: &[Invocation], directory: Option<&Directory>) -> Review {
     let mut all = Review::default();
     for invocation in invocations {
@@ -104,7 +105,7 @@ fn check(
     review.refused.extend(missing_log_directory(invocation, &logging));
     review.lockouts = lockouts(&config);
     if let Some(Directory { data_dir, wal_dir, is_copy }) = directory.cloned() {
-        // The members of a Compose file talk to each other on a private network.
+        // The members in a Compose file communicate on a private network, so they cannot be queried from here.
         let cannot_ask = is_copy || invocation.service.is_some();
         let step = if cannot_ask { MoveStep::Rehearsal } else { MoveStep::Check };
         let verdict = check_move(&Config { data_dir, wal_dir, ..config.clone() }, step);

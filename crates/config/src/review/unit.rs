@@ -23,7 +23,7 @@ pub(super) fn is_unit(text: &str) -> bool {
 }
 
 pub(super) fn read(path: &Path, text: &str) -> Result<Invocation, String> {
-    // `systemctl cat` names the unit in its first line.
+    // The output of `systemctl cat` has the unit's path in its first line.
     let names = [text.lines().next().filter(|line| line.starts_with("# /")), path.to_str()];
     let name =
         names.into_iter().flatten().find_map(|name| base_name(name).strip_suffix(".service"));
@@ -131,13 +131,14 @@ impl Service<'_> {
                 .extend(words::split(&line)?.iter().filter_map(|word| words::assignment(word)));
         }
         for file in self.values("EnvironmentFile")? {
-            // Globs are not expanded here, so a glob must not be skipped as a missing optional file.
+            // Globs are not expanded here. A path with a glob is therefore never treated as optional, or it would be
+            // skipped as a missing file.
             let is_optional = file.starts_with('-') && !file.contains(['*', '?', '[']);
             let path = Path::new(file.trim_start_matches('-'));
             environment.extend(variables::load(path, is_optional)?);
             if !path.exists() {
                 tracing::warn!(
-                    "the unit names the optional file {}, which this machine does not have",
+                    "the unit specifies the optional file {}, which this machine does not have",
                     path.display()
                 );
             }
@@ -158,7 +159,7 @@ impl Service<'_> {
         let mut command = Vec::new();
         for word in words::split(line.trim_start_matches(['-', '+', '!']))? {
             let value = words::substitute(&word, &lookup)?;
-            // Only a standalone `$NAME` expands to zero or more words.
+            // systemd splits a variable's value into words only if `$NAME` is a whole word of the command.
             if word.strip_prefix('$').is_some_and(words::is_name) {
                 command.extend(words::split(&value)?);
             } else {

@@ -12,7 +12,7 @@ use crate::yaml;
 /// Maximum file size. Larger files are rejected.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// The text of a file, without a byte order mark. As for systemd and YAML, a line can end with LF, CR LF or CR.
+/// Reads a text file and removes any byte order mark. As in systemd and YAML, a line can end with LF, CR LF or CR.
 pub(super) fn read_text(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     let read =
@@ -53,7 +53,7 @@ pub(super) fn load(path: &Path, is_optional: bool) -> Result<Environment, String
     load_lines(path, is_optional, |line| line)
 }
 
-/// As [`load`], for Compose. Unlike systemd, it allows a comment after a value.
+/// Like [`load`], but for Compose, which unlike systemd allows a comment after a value.
 pub(super) fn load_commented(path: &Path, is_optional: bool) -> Result<Environment, String> {
     load_lines(path, is_optional, |line| {
         let is_unquoted = |at: &usize| {

@@ -23,7 +23,7 @@ const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Builds the logging settings. They are needed before anything else is checked and reported.
 ///
 /// # Errors
-/// [`SettingsError`] when the logging flags do not go together.
+/// [`SettingsError`] if the logging flags are invalid or conflict with each other.
 pub fn logging(values: &Values) -> Result<Logging, SettingsError> {
     let logger = values.text("logger");
     if logger != "zap" {
@@ -44,11 +44,12 @@ pub fn logging(values: &Values) -> Result<Logging, SettingsError> {
     Ok(Logging { outputs, level, format, rotation, audit })
 }
 
-/// Builds the audit log options. `log_outputs` are the server log's outputs, which must not share a file with it.
+/// Builds the audit log options. `log_outputs` are the outputs of the server log, which must not share a file with the
+/// audit log.
 fn audit(values: &Values, log_outputs: &[Output]) -> Result<Option<AuditOptions>, String> {
     let given = |flag| {
-        // List items from a config file are used verbatim. Other values may have spaces after commas, or be the
-        // contents of a file.
+        // List items from a config file are used verbatim. Values from a flag or variable are trimmed and split into
+        // lines, because they may have spaces after commas, or may have been copied from a file.
         let is_exact = values.source(flag) == ValueOrigin::File;
         let items = values.texts(flag).iter().flat_map(|text| match is_exact {
             true => vec![text.as_str()],
@@ -66,7 +67,8 @@ fn audit(values: &Values, log_outputs: &[Output]) -> Result<Option<AuditOptions>
             Err(format!("--{} needs --audit-log-outputs", flag.name))
         });
     }
-    // As in etcd, `/dev/null` would silence all other outputs. That must not happen to an audit log.
+    // As in etcd, `/dev/null` in a list of outputs would silence all other outputs. The audit log must not be silenced
+    // that way, so `/dev/null` is removed if there is another output.
     if names.iter().any(|name| name != "/dev/null") {
         names.retain(|name| name != "/dev/null");
     }
@@ -102,8 +104,8 @@ fn rotation(values: &Values, outputs: &[Output]) -> Result<Option<Rotation>, Set
     Rotation::parse(json).map(Some).map_err(SettingsError::Rotation)
 }
 
-/// Builds the settings without validating them. An invalid value gets a default here, and `validate` rejects it later,
-/// in etcd's order.
+/// Builds the settings without validating them. An invalid value is replaced by a default here. `validate` rejects the
+/// value later, so that errors are reported in the same order as in etcd.
 pub(super) fn settings(values: &Values, logging: Logging, token: TokenKind) -> Settings {
     let urls = urls(values);
     let config = config(values, &urls, token);
@@ -232,7 +234,8 @@ fn urls(values: &Values) -> Urls {
     let listen_peer = flag_urls("listen-peer-urls");
     let listen_client = flag_urls("listen-client-urls");
     let mut clients = flag_urls("advertise-client-urls");
-    // Setting the client listen URLs by flag or variable requires advertised URLs too. A config file keeps the default.
+    // If the client listen URLs are set by a flag or variable, the advertised client URLs must be set too. If they are
+    // set in a config file, the default advertised URLs still apply.
     let given = values.source("listen-client-urls") == ValueOrigin::Given;
     if given && !values.is_set("advertise-client-urls") {
         clients.clear();
@@ -286,7 +289,8 @@ fn raft_timeout(values: &Values, flag: &'static str) -> Duration {
     timeout.max(RAFT_TIMEOUT_MIN)
 }
 
-/// The value of `--initial-cluster`. It defaults to this member alone, or to an empty text with discovery.
+/// Returns the value of `--initial-cluster`. The default lists only this member, or is empty if discovery is
+/// configured.
 fn initial_cluster(values: &Values, name: &str, peers: &[Url]) -> String {
     let given = values.text("initial-cluster");
     let default = crate::flags::find("initial-cluster").expect("a flag of the table").default;

@@ -51,7 +51,7 @@ pub struct Urls {
     pub listen_metrics: Vec<Url>,
     /// The URLs advertised to peers.
     pub advertise_peer: Vec<Url>,
-    /// Published in the member list.
+    /// The client URLs that are published in the member list.
     pub advertise_client: Vec<Url>,
 }
 

@@ -16,7 +16,7 @@ pub enum SettingsError {
     /// `--log-format` is neither json nor console.
     #[error("unknown log format: {0}, supported values json, console")]
     LogFormat(String),
-    /// `--log-outputs` cannot be opened, or do not go together.
+    /// The outputs in `--log-outputs` cannot be opened, or conflict with each other.
     #[error("{0}")]
     LogOutput(OutputError),
     /// Log rotation is enabled, but the outputs do not include exactly one file. The wrong flag name in the message
@@ -26,7 +26,7 @@ pub enum SettingsError {
     /// `--log-rotation-config-json` is invalid.
     #[error("{0}")]
     Rotation(String),
-    /// The flags of the audit log are wrong, for this reason.
+    /// The audit log flags are invalid. Contains the reason.
     #[error("{0}")]
     Audit(String),
     /// A listen URL has a host name instead of an IP address.
@@ -48,7 +48,7 @@ pub enum SettingsError {
         quote(&join(.0)), url = .1
     )]
     AdvertiseClientHost(Vec<Url>, Url),
-    /// More than one way to find the cluster.
+    /// More than one method of bootstrapping the cluster is configured.
     #[error(
         "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
          \"discovery-endpoints\" or \"discovery-srv\""
@@ -66,7 +66,7 @@ pub enum SettingsError {
     /// `--election-timeout` is zero.
     #[error("--election-timeout must be >0 (set to 0ms)")]
     ElectionZero,
-    /// An election timeout of fewer than five heartbeats, in milliseconds.
+    /// The election timeout is shorter than five heartbeat intervals. Both values are in milliseconds.
     #[error(
         "--election-timeout[{election}ms] should be at least as 5 times as \
          --heartbeat-interval[{heartbeat}ms]"
@@ -77,7 +77,7 @@ pub enum SettingsError {
         /// Heartbeat interval.
         heartbeat: u64,
     },
-    /// An election timeout of more than 50 s, in milliseconds.
+    /// The election timeout is longer than 50 s. Contains the timeout in milliseconds.
     #[error("--election-timeout[{0}ms] is too long, and should be set less than 50000ms")]
     ElectionLong(u64),
     /// `--listen-client-urls` is set without `--advertise-client-urls`.

@@ -61,7 +61,7 @@ fn seeds(methods: &[&str]) -> Vec<Vec<u8>> {
         [vec![place as u8, 0, low, high], body.clone()].concat()
     };
     let alone = seeds.iter().map(call);
-    // Combine calls, so that the later ones find some data.
+    // Also build sequences of calls, so that the later calls operate on data that the earlier calls wrote.
     let together = seeds.iter().map(|seed| [call(&seeds[1]), call(seed), call(&seeds[2])].concat());
     alone.chain(together).collect()
 }

@@ -1,4 +1,4 @@
-//! Fuzz tests of log entries, framed bodies, headers of requests and whole calls.
+//! Fuzz tests of raft log entries, gRPC message framing, request headers and complete calls.
 
 mod calls;
 
@@ -114,7 +114,8 @@ fn theirs_applied(theirs: &pb::InternalRaftRequest) -> Option<(u32, Vec<u8>)> {
     theirs_to_apply(theirs).filter(|(tag, _)| !raft_request::NO_OP_REQUESTS.contains(tag))
 }
 
-/// These rows come from a peer. The result must not depend on how they are split into chunks.
+/// The rows of a snapshot are received from a peer. The result must not depend on how the byte stream is split into
+/// chunks.
 #[test]
 fn fuzzed_rows_of_a_snapshot_fill_a_store_or_are_refused() {
     let item = |key: &[u8], value: &[u8]| {
@@ -198,7 +199,7 @@ fn fuzzed_rows_of_the_cluster_are_read_or_refused() {
     });
 }
 
-/// A body in pieces.
+/// A request body that is delivered in chunks.
 struct Pieces(VecDeque<Bytes>);
 
 impl ChunkSource for Pieces {
@@ -212,7 +213,7 @@ impl ChunkSource for Pieces {
 
 type Read = (Vec<Bytes>, Option<(Code, String)>);
 
-/// Reads a body that arrives in pieces of `length` bytes. Returns its messages and how it ended.
+/// Reads a body that arrives in chunks of `length` bytes. Returns the messages, and how the body ended.
 fn read(body: &[u8], length: usize, encoding: Encoding) -> Read {
     /// Maximum message size in bytes.
     const LIMIT: usize = 2000;
@@ -236,7 +237,7 @@ fn read(body: &[u8], length: usize, encoding: Encoding) -> Read {
     }
 }
 
-/// The first byte chooses the compression and the size of the pieces.
+/// The first input byte selects the compression and the chunk size.
 #[test]
 fn fuzzed_bodies_are_the_same_messages_in_whatever_pieces() {
     let plain = grpc::frame(&transaction()).into_bytes();

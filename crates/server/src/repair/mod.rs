@@ -18,7 +18,7 @@ use tokio::task::LocalSet;
 use crate::listen::Ports;
 use crate::tls_settings::TlsSettings;
 
-/// Blocks until the member may start. `gives_up` returns whether to stop waiting for peers.
+/// Blocks until the member may start. `gives_up` is called to decide whether to stop waiting for peers.
 ///
 /// # Errors
 /// Returns the errors of [`Start::prepare`].

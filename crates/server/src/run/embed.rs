@@ -55,7 +55,7 @@ pub(crate) fn start_with(config: Config, extras: ExtraConfig) -> Result<Handle, 
         Progress::Ready => _ = ready.send_replace(true),
     });
     let process = process.map_err(|error| io("start a runtime", error))?;
-    // The caller has no handle yet with which it could cancel the wait.
+    // Limit the wait for peers, because the caller does not yet have a `Handle` with which to cancel the wait.
     process.deadline.set(Some(Instant::now() + FIRST_START_TIMEOUT));
     let config = process.config.clone();
     let live = move || {

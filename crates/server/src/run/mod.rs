@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! bind ──> lock, open, replay ──> raft, flusher, watch threads ──> publish ──> serve
-//! stop: no new connections ──> locks are won ──> streams end ──> requests drain ──> last checkpoint ──> log closed
+//! stop: no new connections ──> pending Lock calls finish ──> streams end ──> requests drain
+//!       ──> last checkpoint ──> WAL closed
 //! ```
 
 use std::sync::Arc;
@@ -120,7 +121,8 @@ pub(crate) fn run_with(config: Config, extras: ExtraConfig) -> Result<(), String
         let then = if *is_starting.borrow() { "not starting" } else { "shutting down" };
         tracing::info!(signal = signal_name(signal), "received signal; {then}");
         stop.send_replace(true);
-        // Startup may be abandoned at any step, because it has to survive a power failure at any step anyway.
+        // Startup can safely be abandoned at any step, because the member must survive a power failure at any step
+        // anyway.
         if is_starting.wait_for(|is_starting| *is_starting).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -182,8 +184,8 @@ fn reraise_signal(signal: i32, exit_by_signal: bool) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the member begins to stop, either because `stop` completes or by itself. Calls `ready` once the member
-/// serves clients.
+/// Waits until the member begins to stop, either because `stop` completes or for an internal reason. Calls `ready` once
+/// the member serves clients.
 async fn until_stopping(lifecycle: &Lifecycle, stop: impl Future<Output = ()>, ready: impl Fn()) {
     let is_stopping = |phase: Phase| phase.stop_reason().is_some();
     let by_itself = async {
@@ -267,8 +269,8 @@ pub(crate) fn start_on<D: Disk>(
     let dialer = tls.peer_dialer(&config)?;
     let peer_client =
         PeerClient::new(dialer.clone()).with_fd_limit(etched_net::descriptors::open_files_limit());
-    // Check before creating the store, so that a refusal leaves no files behind. Check before binding the ports too, so
-    // that members starting together do not wait for each other's responses.
+    // Run this check before creating the database, so that a refusal leaves no files behind. The check also comes
+    // before binding the ports, so that members that start together do not wait for each other's responses.
     let StartContext { joined, survey } = context;
     if !has_log && joined.is_none() && config.initial_cluster_state == ClusterState::New {
         let asked = first.block_on(refuse_running_cluster(&config, &peer_client));
@@ -299,7 +301,7 @@ pub(crate) fn start_on<D: Disk>(
     let spans = config.tracing.as_ref().and_then(SpanSender::start);
     let tracer = spans.as_ref().map(SpanSender::tracer);
     let peers = runtime().map_err(io("start a runtime"))?;
-    // There is one more mailbox than network threads, because peer traffic has a dedicated thread.
+    // Create one mailbox for each network thread, plus one for the dedicated thread that handles peer traffic.
     let process = bootstrap::Environment {
         links: NetworkSetup::Sockets(dialer, peers.handle().clone()),
         audit,
@@ -355,7 +357,7 @@ pub(crate) fn start_on<D: Disk>(
 }
 
 impl RunningMember {
-    /// The addresses of all listeners, with the ports that the system chose. Those for clients come first.
+    /// Returns the addresses of all listeners, with the ports that the system chose. Client addresses come first.
     pub(crate) fn addresses(&self) -> &[String] {
         &self.addresses
     }
@@ -420,8 +422,8 @@ fn join(thread: JoinHandle<()>) {
     }
 }
 
-/// Returns an error if the member looks empty only because its data are in the wrong place or were not fully restored.
-/// That error gives better advice than replacing the member.
+/// Returns an error if the data directory looks empty only because the data is in the wrong place, or because a restore
+/// did not finish. This error is more helpful than the advice to replace the member.
 fn misplaced_data(config: &Config, disk: &impl Disk) -> Option<StartError> {
     let unfinished = etched_datadir::restore::check_no_unfinished(disk, &config.data_dir).err();
     unfinished.or_else(|| etched_datadir::data_below::check(disk, &config.data_dir).err())
@@ -475,7 +477,8 @@ mod tests {
         assert_eq!(ended, Ok(Ok(7)));
     }
 
-    /// The peers thread reports each rejection. If that blocked, the thread could not respond to the removal request.
+    /// The peers thread calls `stop_as_removed` each time a peer rejects this member as removed. If a repeated call
+    /// blocked, the thread could not respond to the removal request.
     #[test]
     fn a_removed_member_can_be_told_so_again_before_it_ends() {
         let directory = tempfile::tempdir().expect("a folder");

@@ -17,7 +17,8 @@ use tokio::sync::{mpsc, watch};
 
 /// A thread counts as busy if it worked for this fraction of the last sampling interval.
 const BUSY_PART: f64 = 0.5;
-/// There is at most one thread for this many bytes of the memory limit, and for this many open files.
+/// At most one thread is used per `LIMIT_PER_THREAD` bytes of the memory limit, and per `DESCRIPTORS_PER_THREAD`
+/// descriptors of the limit on open files.
 const LIMIT_PER_THREAD: usize = 64 << 20;
 const DESCRIPTORS_PER_THREAD: u64 = 64;
 
@@ -34,10 +35,10 @@ pub(super) fn limit(config: &Config, memory_limit: Option<usize>) -> usize {
         .max(1)
 }
 
-/// Counts a connection for its thread, until it is dropped.
+/// While this guard exists, its connection is included in the connection count of a thread.
 pub(super) type ConnectionGuard = Arc<()>;
 
-/// A network thread that takes connections of type `C`.
+/// A network thread that serves connections of type `C`.
 pub(super) struct NetworkThread<C> {
     /// Passes a connection to the thread without blocking.
     hand_over: Box<dyn Fn(C, ConnectionGuard)>,

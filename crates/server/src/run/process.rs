@@ -28,7 +28,8 @@ use crate::{chosen_ports, repair};
 /// The environment variable that is set when the program re-executes itself after a panic.
 const AFTER_PANIC: &str = "ETCHED_AFTER_DAMAGE";
 
-/// How long a damaged leader keeps its ports closed, so that its peers consider it down and fail over at once.
+/// How long a leader with damaged data keeps its ports closed, so that its peers consider it down and fail over
+/// immediately.
 const FAILOVER_DELAY: Duration = Duration::from_millis(200);
 
 /// The number of ENOSPC on Linux and macOS.
@@ -47,10 +48,10 @@ pub(super) enum Progress<'p> {
 /// The state that a member keeps across restarts. All methods block.
 pub(super) struct Process<F> {
     pub(super) config: Config,
-    /// When the first start gives up waiting for peers.
+    /// The time at which the first start stops waiting for peers.
     pub(super) deadline: Cell<Option<Instant>>,
     extras: ExtraConfig,
-    /// The state carried from a stop for a snapshot to the next start.
+    /// The state that is passed on to the next start when the member restarts to install a snapshot.
     kept: Cell<Option<KeptState>>,
     runtime: Runtime,
     ports: Ports,
@@ -156,8 +157,8 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
                 running.stop();
             }
             StopMode::Restart => {
-                // Dropped at the end of this scope. The last spans are still sent, but the next start does not wait for
-                // the collector.
+                // Drop the span sender at the end of this scope instead of stopping it. The remaining spans are still
+                // sent, but the restart does not wait for the collector.
                 let _spans = running.spans.take();
                 let member = Arc::clone(&running.state);
                 let held_keys = Arc::clone(&running.held_keys);
@@ -187,7 +188,7 @@ impl<F: Fn(Progress<'_>)> Host for Process<F> {
     }
 }
 
-/// Aborts all responses immediately. Then joins the threads, so that none of them touches the files during the repair.
+/// Aborts all responses immediately. Then joins the threads, so that no thread accesses the files during the repair.
 fn abort(running: RunningMember, ports: &Ports) {
     let has_led = running.state.is_leader();
     ports.release();
@@ -216,7 +217,7 @@ pub(super) fn after_failed_replay<D: Disk>(
     match member.store.damage() {
         Some(damage) => etched_mvcc::Error::from(etched_mvcc::RecordsError(damage)).into(),
         None if member.store.has_failed_for_space() => StartError::Io {
-            action: "write the log or the store".to_owned(),
+            action: "write the WAL or the database".to_owned(),
             source: std::io::Error::from_raw_os_error(ENOSPC),
         },
         None => failure.into(),

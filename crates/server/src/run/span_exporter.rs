@@ -3,11 +3,11 @@
 //! ```text
 //! threads with requests ── spans ──> queue ──> thread "spans" ── OTLP over gRPC ──> collector
 //! ```
-//! A request never waits for the collector. Spans are dropped if the queue is full or the collector does not accept
-//! their batch. This is logged once, and again when no spans have been lost for a while.
+//! A request never waits for the collector. Spans are dropped if the queue is full or the collector rejects their
+//! batch. One message is logged when the losses begin, and another when no span has been lost for a while.
 //!
-//! The SDK's batch processor is not used, because it blocks its thread, so gRPC would need a second one. It also logs
-//! every failed batch.
+//! The OpenTelemetry SDK's batch processor is not used, because it blocks its thread, so gRPC would need a second
+//! thread. That processor also logs every failed batch.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +36,7 @@ use super::{join, runtime, spawn};
 const QUEUE_SPANS_MAX: usize = 8192;
 /// Maximum number of spans in a batch.
 const BATCH_SPANS_MAX: usize = 512;
-/// How long a span waits for others to be sent with it.
+/// How long a span waits for more spans to fill its batch.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// How often the thread checks for a full batch during `BATCH_DELAY`.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -112,7 +112,8 @@ impl SpanSender {
     }
 }
 
-/// Follows the sampling decision of the client. Without one, samples at the given rate.
+/// Returns a sampler that follows the client's sampling decision. If the client sent no decision, requests are sampled
+/// at the given rate.
 fn sampler(samples_per_million: u32) -> Sampler {
     let rate = f64::from(samples_per_million) / 1e6;
     Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(rate)))
@@ -193,7 +194,7 @@ impl<E: SpanExporter> BatchExporter<E> {
     async fn run(mut self, stopped: watch::Receiver<()>) {
         let mut stopping = stopped.clone();
         let late = async {
-            // Nothing is ever sent: this waits for the drop.
+            // Nothing is ever sent on this channel, so the call waits until the sender is dropped.
             let _ = stopping.changed().await;
             tokio::time::sleep(STOP_TIMEOUT).await;
         };
@@ -237,7 +238,8 @@ impl<E: SpanExporter> BatchExporter<E> {
     }
 }
 
-/// Waits until the queued spans and the `taken` ones fill a batch, or until [`BATCH_DELAY`] has passed.
+/// Waits until a batch is full, or until [`BATCH_DELAY`] has passed. The batch consists of the queued spans and of
+/// `taken` spans that were already removed from the queue.
 async fn wait_for_batch<T>(taken: usize, spans: &mpsc::Receiver<T>, stopped: &watch::Receiver<()>) {
     let end = tokio::time::Instant::now() + BATCH_DELAY;
     while taken + spans.len() < BATCH_SPANS_MAX
@@ -250,7 +252,7 @@ async fn wait_for_batch<T>(taken: usize, spans: &mpsc::Receiver<T>, stopped: &wa
 
 /// Logs dropped spans.
 struct DropReporter {
-    /// Spans that found the queue full.
+    /// Number of spans that were dropped because the queue was full.
     unqueued: Arc<AtomicU64>,
     address: String,
     /// When the last span was lost. Reset to `None` once the end of the losses has been logged.
@@ -258,7 +260,7 @@ struct DropReporter {
 }
 
 impl DropReporter {
-    /// Called when `unsent` spans of a batch were lost for this reason.
+    /// Records that `unsent` spans of a batch were lost because of `reason`.
     fn record(&mut self, unsent: u64, reason: &str) {
         let lost = unsent + self.unqueued.swap(0, Ordering::Relaxed);
         if lost > 0 {

@@ -46,7 +46,8 @@ fn a_waiter_that_goes_leaves_no_key_even_when_users_change_meanwhile() {
 
         drop(waiter);
         let mut withdrawal = member.proposed(1).await;
-        // No client requested this deletion, and the entry before it in the raft log removes all permissions.
+        // No client requested this deletion: the server proposed it. The preceding raft entry enables authentication,
+        // so the deletion is denied.
         member.load(RequestKind::AuthEnable, [pb::AuthEnableRequest {}]);
         member.round(&mut withdrawal);
         assert_eq!(keys(member), ["n/1", "n/2"], "refused");
@@ -75,7 +76,8 @@ fn disable_auth(member: &mut Member) {
     assert!(!member.state.auth.is_enabled());
 }
 
-/// Waits until `calls` calls are queued for the lock. Each of them watches its own key and its predecessor's.
+/// Waits until `calls` calls are queued for the lock. Each call watches its own key and the key of its predecessor in
+/// the queue.
 async fn until_waiting(member: &Member, calls: usize) {
     while member.state.hub.counters().watchers < 2 * calls {
         tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Tests of lease renewals that wait behind a slow one.
+//! Tests of lease renewals that are queued behind a slow renewal.
 
 use std::time::Duration;
 
@@ -76,7 +76,8 @@ fn a_client_may_send_any_number_of_renewals_while_one_takes_long() {
         let mut stream = waiting_stream(member, client).await;
         let mut other = client.open(KEEP_ALIVE).await;
         for _ in 0..MANY {
-            // The client interleaves its streams, so when one has been sent completely, so has the other.
+            // The client interleaves its two streams. When all requests of `other` have been sent, all requests of
+            // `stream` have been sent too.
             stream.send(&pb::LeaseKeepAliveRequest { id: LIVING });
             other.send(&pb::LeaseKeepAliveRequest { id: LIVING });
         }

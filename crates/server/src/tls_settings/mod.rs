@@ -50,12 +50,12 @@ fn warn_of_shared_ca(client: &PortTls, peer: &PortTls) {
     }
 }
 
-/// The TLS settings for the client and peer ports. Each is present only if it has a certificate.
+/// The TLS settings for the client and peer ports. The settings of a port are `None` if it has no certificate.
 #[derive(Clone, Default)]
 pub(crate) struct TlsSettings {
     client: Option<PortTls>,
     peer: Option<PortTls>,
-    /// The thread of [`monitor`] exits when the last clone of this is dropped.
+    /// The [`monitor`] thread exits when the last clone of this sender is dropped.
     _monitor: Option<mpsc::Sender<()>>,
 }
 

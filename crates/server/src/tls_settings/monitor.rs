@@ -15,8 +15,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after an attempt to renew a generated certificate.
 const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 const WARN_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// The maximum number of warnings per port and day. Beyond it, expiring certificates of callers appear only in the
-/// metrics.
+/// The maximum number of warnings per port and day. Once this limit is reached, expiring certificates of callers are
+/// reported only in the metrics.
 const WARNINGS_MAX: usize = 256;
 
 /// Starts the thread, if there are certificates. It exits when the sender is dropped.
@@ -41,7 +41,8 @@ pub(super) fn start(sides: Vec<PortTls>) -> Option<mpsc::Sender<()>> {
 struct Monitor {
     side: PortTls,
     renewed: Option<Instant>,
-    /// When each warning was logged, by its message, the kind of certificate, and the certificate.
+    /// The time at which each warning was logged. The key consists of the message, the kind of certificate, and the
+    /// certificate's expiry.
     warned: BTreeMap<(&'static str, &'static str, Expiry), Instant>,
 }
 

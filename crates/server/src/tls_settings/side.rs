@@ -12,7 +12,7 @@ pub(super) struct PortTls {
     /// `client` or `peer`.
     pub(super) port: &'static str,
     pub(super) acceptor: TlsAcceptor,
-    /// For connections to other members.
+    /// The TLS client for outgoing connections to other members.
     pub(super) client: Option<Arc<Client>>,
     pub(super) generated: Option<AutoCert>,
 }
@@ -26,21 +26,21 @@ pub(super) struct AutoCert {
 }
 
 impl AutoCert {
-    /// Generates the certificate, unless one exists that does not expire soon.
+    /// Generates the certificate if it is missing or expires soon.
     pub(super) fn ensure(&self) -> Result<TlsInfo, Error> {
         etched_tls::self_signed(&self.directory, &self.hosts, self.years)
     }
 }
 
 impl PortTls {
-    /// None if there is no certificate.
+    /// Returns the TLS settings of the client port, or `None` if the port has no certificate.
     pub(super) fn for_clients(config: &Config) -> Result<Option<Self>, Error> {
         let hosts = config.client.iter().chain(&config.client_http).filter_map(Listen::host);
         let expected = expected(&config.advertise_client_urls, false);
         Self::new(config, &config.client_tls, "client", hosts.collect(), expected)
     }
 
-    /// None if there is no certificate.
+    /// Returns the TLS settings of the peer port, or `None` if the port has no certificate.
     pub(super) fn for_peers(config: &Config) -> Result<Option<Self>, Error> {
         let hosts = config.peer.iter().filter_map(Listen::host).collect();
         let expected = expected(&config.advertise_peer_urls, true);

@@ -1,8 +1,8 @@
 //! Measures the work of each part of a member. The allocator counts allocations, and the disk counts WAL writes and
 //! syncs.
 //!
-//! The parts of a member take turns on the thread of the test, and each turn is charged to one of them. The work of
-//! other threads is not counted.
+//! The parts of a member run one at a time on the test's thread, and all work is charged to the part that is running.
+//! The work of other threads is not counted.
 
 use std::cell::Cell;
 
@@ -17,7 +17,7 @@ pub(super) enum Account {
     Raft,
 }
 
-/// What was written to the log.
+/// The bytes written to the WAL, and the number of WAL syncs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Logged {
     pub(super) bytes: u64,
@@ -53,12 +53,12 @@ pub(super) fn allocated(account: Account) -> Allocated {
     }
 }
 
-/// Everything that this thread has written to the log.
+/// Returns the totals of this thread's WAL writes and syncs.
 pub(super) fn logged() -> Logged {
     LOG.get()
 }
 
-/// Counts a write to the log or a sync of it.
+/// Counts a WAL write or sync.
 pub(super) fn log(bytes: u64, syncs: u64) {
     let before = LOG.get();
     LOG.set(Logged { bytes: before.bytes + bytes, syncs: before.syncs + syncs });

@@ -86,7 +86,7 @@ impl Call {
         trailers.as_ref().and_then(number).or_else(|| number(&head.headers))
     }
 
-    /// The next of several responses, None when there are no more.
+    /// Returns the next response message, or `None` at the end of the stream.
     pub(crate) async fn next_message(&mut self) -> Option<Bytes> {
         loop {
             if let Some(mut head) = self.received.get(..5) {

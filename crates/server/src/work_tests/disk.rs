@@ -1,4 +1,4 @@
-//! A simulated disk for the log. It counts writes and syncs. Its own allocations are not counted.
+//! A simulated disk for the WAL, which counts writes and syncs. The disk's own allocations are not counted.
 
 use std::io;
 use std::path::Path;

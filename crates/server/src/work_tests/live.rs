@@ -16,7 +16,8 @@ use super::client::Client;
 use super::member::Member;
 use crate::listen::{self, AcceptedStream, ListenEndpoint};
 
-/// Maximum number of turns for a call. A call that is still pending then, such as a watch, is cancelled.
+/// Maximum number of times that the member is stepped for one call. A call that is still pending after that, such as a
+/// watch, is cancelled.
 const TURNS: usize = 60;
 
 thread_local! {

@@ -1,4 +1,5 @@
-//! A whole member on one thread, where the raft thread's work, the network thread's work and the client take turns.
+//! A complete member on one thread. The work of the raft thread, the work of the network thread and the client run
+//! alternately on that thread.
 
 use std::future::poll_fn;
 use std::os::unix::net::UnixStream;
@@ -35,7 +36,7 @@ use crate::listen::{self, AcceptedStream, ListenEndpoint};
 
 /// Entries that [`Member::load`] replicates as one batch.
 const LOAD_BATCH: usize = 1000;
-/// Enough turns for the network thread to finish all its work.
+/// The number of yields to the runtime that lets the network tasks finish all their work.
 const TURNS_TO_REST: usize = 50;
 
 pub(crate) struct Member {
@@ -140,7 +141,7 @@ impl Member {
         Client(requests)
     }
 
-    /// Writes everything to the store's file.
+    /// Flushes all changes to the database file.
     pub(super) fn flush(&mut self) {
         self.flusher.commit_waiting().expect("a working disk");
         let mut events = Vec::new();

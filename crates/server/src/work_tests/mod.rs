@@ -3,12 +3,13 @@
 //!
 //! ```text
 //! Client ──socket──> listen::serve ──> Inbox ──> RaftThread::handle_events ──> CountedDisk
-//! nobody's           network thread's                     raft thread's     log
+//! not counted        network thread                       raft thread       WAL
 //! ```
 //! No times are measured, so a busy machine gives the same numbers as an idle one. The parts of a member, which are
-//! threads in a real server, take turns on the test's thread. Each test has its own member, which is warmed up until
-//! its tables have reached their final size. `work_tests/record.txt` holds the numbers per operation, for the dev
-//! profile and the versions in `Cargo.lock`. These tests therefore also show when a new library version costs more.
+//! threads in a real server, run alternately on the test's thread. Each test has its own member, which is warmed up
+//! until its tables have reached their final size. `work_tests/record.txt` holds the numbers per operation, for the dev
+//! profile and the versions in `Cargo.lock`. These tests therefore also detect when a new version of a dependency does
+//! more work.
 //!
 //! More work than recorded is a regression. An improvement must be recorded too, or it could be lost again unnoticed:
 //!

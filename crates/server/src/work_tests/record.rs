@@ -14,7 +14,7 @@ const RECORD: &str = "ETCHED_RECORD_WORK";
 /// The allowed relative deviation from the record. The same code gives the same numbers, but a patch release of a
 /// dependency may change them slightly.
 const TOLERANCE: f64 = 0.01;
-/// A number may always differ by this much, because two decimal places are recorded.
+/// The absolute deviation that is always allowed, because numbers are recorded with two decimal places.
 const TOLERANCE_MIN: f64 = 0.01;
 
 /// The columns of the table.
@@ -25,7 +25,7 @@ const COLUMNS: [&str; 6] =
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Work([f64; COLUMNS.len()]);
 
-/// Counts of the network thread, the raft thread and the log.
+/// The counters of the network thread, the raft thread and the WAL.
 type Counts = (Allocated, Allocated, Logged);
 
 impl Work {
@@ -40,14 +40,14 @@ impl Work {
     }
 }
 
-/// Locked while the record is written, because several tests may do that.
+/// Held while the record file is written, because several tests may write it concurrently.
 static WRITING: Mutex<()> = Mutex::new(());
 
 fn path() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/work_tests/record.txt")
 }
 
-/// Compares `work` with the record of `workload`, or writes it there.
+/// Compares `work` with the recorded numbers of `workload`. In recording mode, stores `work` as the new numbers.
 pub(super) fn check(workload: &str, work: &Work) {
     let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
     let mut record = parse(&std::fs::read_to_string(path()).unwrap_or_default());

@@ -1,4 +1,4 @@
-//! The integration tests of this crate that can share a process. One program builds faster than many.
+//! The integration tests of this crate that can share a process. One test binary builds faster than many.
 
 mod builder;
 mod public_items;

@@ -1,5 +1,5 @@
-//! A program that uses every public item of the library, as programs of other people may. It never changes: an item that
-//! it names stays, under that name or as a deprecated alias of a better one.
+//! A program that uses every public item of the library, as a downstream program might. This file must not change:
+//! every item that it uses must remain available under the same name, if only as a deprecated alias.
 
 #![allow(deprecated, reason = "old names go on working")]
 #![allow(unused_must_use, reason = "`ready` returned nothing")]

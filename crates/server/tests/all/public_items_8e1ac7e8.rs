@@ -1,5 +1,6 @@
-//! A program that was written against the release 8e1ac7e8, with the items that `public_items` does not have. It never
-//! changes. It names every field of the settings, so a new field breaks it, as it would break programs of other people.
+//! A program that was written against release 8e1ac7e8, and uses the items that `public_items` does not cover. This
+//! file must not change. It lists every field of the settings, so adding a field breaks this test, just as it would
+//! break downstream programs.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Unusual certificates that Go accepts, and similar ones that must stay refused.
+//! Tests of unusual certificates that Go accepts, and of similar certificates that must still be rejected.
 
 use rcgen::{CertificateParams, CustomExtension, ExtendedKeyUsagePurpose as Eku};
 use rustls::{ClientConnection, ServerConnection};

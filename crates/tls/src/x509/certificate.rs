@@ -1,4 +1,4 @@
-//! The structure of a certificate, and the checks that need only one certificate or its issuer.
+//! The structure of a certificate, and the checks that involve only the certificate itself and its issuer.
 
 use super::der::{BitString, INTEGER, Reader, SEQUENCE, constructed, primitive};
 use super::extensions::Extensions;
@@ -11,8 +11,8 @@ use super::{name, time};
 pub(crate) struct Fields<'a> {
     /// 1, 2 or 3.
     version: i64,
-    /// The serial number in two's complement. Unlike Go 1.23 and later, etched accepts a negative number, because it
-    /// restricts nothing.
+    /// The serial number in two's complement. Unlike Go 1.23 and later, etched accepts a negative serial number,
+    /// because the serial number places no restriction on the certificate's use.
     pub(crate) serial: &'a [u8],
     pub(crate) issuer: &'a [u8],
     pub(crate) subject: &'a [u8],
@@ -128,8 +128,8 @@ impl<'a> Certificate<'a> {
         self.extensions.is_ca && self.extensions.allows_signing_certificates
     }
 
-    /// Whether this certificate may sign others as a trusted root. Versions 1 and 2 always may, because they cannot
-    /// carry the CA flag.
+    /// Whether this certificate may sign other certificates as a trusted root. X.509 version 1 and 2 certificates
+    /// always may, because they cannot carry the CA flag.
     pub(crate) const fn may_be_root(&self) -> bool {
         self.is_authority() || self.fields.version < 3
     }

@@ -1,7 +1,8 @@
 //! Checks the alternative names of a chain against the name constraints of its CAs.
 //!
-//! A CA's constraints apply to all certificates below it. As in Go, they do not apply to subjects or common names, and
-//! below a CA with any constraint every name must be one that can be compared.
+//! A CA's constraints apply to all certificates below that CA in the chain. As in Go, they do not apply to subjects or
+//! common names. Also as in Go, if a CA has any constraint, every alternative name below that CA must have a form that
+//! can be compared with constraints.
 
 use std::net::IpAddr;
 
@@ -33,8 +34,8 @@ fn check_names(
     names: &AlternativeNames<'_>,
     NameConstraints { permitted, excluded }: &NameConstraints<'_>,
 ) -> Result<(), Rejection> {
-    // Go matches an IPv4-mapped address against neither family's networks, yet the certificate is valid for the IPv4
-    // address.
+    // Go matches an IPv4-mapped IPv6 address against neither IPv4 nor IPv6 constraints, yet treats the certificate as
+    // valid for the IPv4 address. Reject such an address, because it would bypass the constraints.
     let has_networks = !permitted.networks.is_empty() || !excluded.networks.is_empty();
     if has_networks && names.addresses.iter().any(is_mapped) {
         return Err(Rejection::OnlyInGo(OnlyInGo::MappedAddress));
@@ -83,14 +84,15 @@ fn is_in_domain(name: &str, base: &str) -> bool {
     base.is_empty() || (is_whole_label && suffix.eq_ignore_ascii_case(base))
 }
 
-/// Whether the name is in the domain, or is a wildcard that matches it.
+/// Whether `name` is in the domain `base`, or is a wildcard name that matches `base`.
 fn overlaps(name: &str, base: &str) -> bool {
     let parents = name.split_once('.').zip(base.split_once('.'));
     let is_sibling = parents.is_some_and(|((_, one), (_, other))| one.eq_ignore_ascii_case(other));
     is_in_domain(name, base) || (name.starts_with('*') && is_sibling)
 }
 
-/// The host without its port. None if it is empty or an address, which no constraint on URIs can match.
+/// Returns the host without its port. Returns `None` if the host is empty or is an IP address, because no URI
+/// constraint can match such a host.
 fn uri_domain(host: &str) -> Option<&str> {
     let domain = match host.rsplit_once(':') {
         Some((domain, _port)) if domain.contains([':', '[', ']']) => return None,

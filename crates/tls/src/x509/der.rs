@@ -136,7 +136,7 @@ pub(super) struct BitString<'a> {
 }
 
 impl<'a> BitString<'a> {
-    /// None if the last byte is incomplete.
+    /// Returns the bytes of the bit string, or `None` if its last byte has unused bits.
     pub(super) fn whole_bytes(self) -> Option<&'a [u8]> {
         (self.unused_bits == 0).then_some(self.bytes)
     }

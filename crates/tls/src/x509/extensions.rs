@@ -1,7 +1,7 @@
 //! Parses the extensions of a certificate.
 //!
-//! An extension can restrict a certificate, so one that Go cannot parse makes the certificate invalid, even if etched
-//! does not use its value. Parts that Go skips are skipped here too.
+//! An extension can restrict a certificate. An extension that Go cannot parse therefore makes the certificate invalid,
+//! even if etched does not use the extension's value. Parts that Go skips are skipped here too.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use super::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE, constructed, prim
 use super::rejection::{Malformed, require};
 use super::syntax::{self, Mailbox};
 
-/// The tags of the types of names that Go reads.
+/// The DER tags of the name types that Go reads.
 const EMAIL: u8 = primitive(1);
 const DNS: u8 = primitive(2);
 const URI: u8 = primitive(6);
@@ -47,7 +47,7 @@ pub(crate) struct AlternativeNames<'a> {
     pub(crate) dns: Vec<&'a str>,
     pub(crate) addresses: Vec<IpAddr>,
     pub(super) emails: Vec<&'a str>,
-    /// The host and port of each URI. Empty for a URI without them.
+    /// The host and port of each URI. The string is empty for a URI without a host.
     pub(super) uri_hosts: Vec<String>,
 }
 
@@ -65,7 +65,8 @@ pub(super) struct Subtrees<'a> {
     pub(super) email_domains: Vec<&'a str>,
     pub(super) mailboxes: Vec<Mailbox>,
     pub(super) uri_domains: Vec<&'a str>,
-    /// Whether the list contains name types other than those above. Go ignores them unless the extension is critical.
+    /// Whether the list contains name types that have no field in this struct. Go ignores such types unless the
+    /// extension is critical.
     has_others: bool,
 }
 
@@ -108,8 +109,8 @@ impl<'a> Extensions<'a> {
         Ok(all)
     }
 
-    /// Whether the extended key usage allows `usage`. It does if it is absent, lists `usage`, or lists
-    /// `anyExtendedKeyUsage`.
+    /// Whether the extended key usage extension allows `usage`. This is true if the extension is absent, or if it lists
+    /// `usage` or `anyExtendedKeyUsage`.
     pub(crate) fn allows_usage(&self, usage: &[u8]) -> bool {
         let usages = &self.extended_usages;
         usages.is_empty() || usages.iter().any(|one| *one == usage || *one == ANY_USAGE)
@@ -151,7 +152,7 @@ impl<'a> Extensions<'a> {
         Ok(true)
     }
 
-    /// A key usage without any of the nine defined bits restricts nothing.
+    /// Reads the key usage extension. If none of the nine defined bits is set, all usages are allowed.
     fn read_key_usage(&mut self, mut value: Reader<'_>) -> Result<(), Malformed> {
         const KEY_CERT_SIGN: u8 = 0x04;
         const DECIPHER_ONLY: u8 = 0x80;

@@ -1,4 +1,4 @@
-//! Public keys and signature algorithms: which ones are accepted, and which of rustls's algorithms verifies a signature.
+//! Public keys and signature algorithms: which ones are accepted, and which rustls algorithm verifies a signature.
 //!
 //! No cryptography is implemented here.
 
@@ -9,10 +9,10 @@ use rustls::pki_types::{AlgorithmIdentifier, SignatureVerificationAlgorithm, alg
 use super::der::{INTEGER, NULL, Reader, SEQUENCE, constructed};
 use super::rejection::{Malformed, OnlyInGo, Rejection, require};
 
-/// The sizes of RSA keys that can be used. Go accepts keys from 1024 bits, which are too weak.
+/// The supported RSA key sizes. Go also accepts keys as small as 1024 bits, which are too weak.
 const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 
-/// Prefixes of encoded object identifiers. One more byte names the algorithm.
+/// Prefixes of encoded object identifiers. The byte after the prefix identifies the algorithm.
 const PKCS1: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1];
 const ECDSA_WITH_SHA2: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3];
 const SHA2: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2];
@@ -33,8 +33,8 @@ pub(crate) type Algorithms<'a> = &'a [&'static dyn SignatureVerificationAlgorith
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PublicKey<'a> {
-    /// The key type, or why the key is unusable. A certificate with an unusable key may still appear in a file, or
-    /// unused in a chain.
+    /// The key type, or the reason why the key is unusable. An unusable key is not a parse error, because its
+    /// certificate may appear in a file, or in a chain that does not need it.
     algorithm: Result<AlgorithmIdentifier, Rejection>,
     bytes: &'a [u8],
 }
@@ -74,7 +74,7 @@ impl<'a> PublicKey<'a> {
         )
     }
 
-    /// Verifies a signature with the first of the `candidates` that is for this type of key.
+    /// Verifies a signature with the first algorithm in `candidates` that matches this key's type.
     pub(crate) fn verify(
         &self,
         candidates: impl IntoIterator<Item = &'static dyn SignatureVerificationAlgorithm>,
@@ -105,7 +105,8 @@ fn rsa_algorithm(key: &[u8]) -> Result<Result<AlgorithmIdentifier, Rejection>, M
     })
 }
 
-/// Only named curves are valid. Unlike in Go, the point may be compressed.
+/// Returns the algorithm of an elliptic curve key. Only named curves are valid. Unlike in Go, the point may be
+/// compressed.
 fn curve_algorithm(
     curve: &[u8],
     point: &[u8],
@@ -158,7 +159,7 @@ impl<'a> Identifier<'a> {
         }
     }
 
-    /// ML-DSA has one identifier for its keys and its signatures. Go does not support it.
+    /// Returns the ML-DSA identifier, which is the same for keys and for signatures. Go does not support ML-DSA.
     fn ml_dsa(&self) -> Option<AlgorithmIdentifier> {
         match (self.oid.strip_prefix(NIST_SIGNATURES)?, self.parameters) {
             ([17], []) => Some(alg_id::ML_DSA_44),

@@ -3,8 +3,9 @@
 //! ```text
 //! DER ──> Fields (structure, dates) ──> Certificate (names, key, extensions)
 //! ```
-//! A certificate is parsed once, and every check uses that result, so no two checks can read it differently. Nothing
-//! here knows the time or the trusted CAs: [`crate::chain`] builds and verifies the path.
+//! A certificate is parsed once, and every check uses that result, so no two checks can interpret the certificate
+//! differently. This module has no access to the current time or the trusted CAs: [`crate::chain`] builds and verifies
+//! the path.
 
 pub(crate) mod certificate;
 pub(crate) mod constraints;

@@ -1,7 +1,8 @@
 //! Decodes the attributes of a subject or an issuer.
 //!
-//! The common name selects a user, so it must decode as in Go. Unlike Go, this module does not validate the attributes that
-//! it is not asked for, and accepts any ASCII character in a PrintableString: older CAs write `_` and `@` there.
+//! The common name identifies a user, so it must decode to the same string as in Go. Unlike Go, this module validates
+//! only the requested attribute. It also accepts any ASCII character in a PrintableString, because older CAs use `_`
+//! and `@` in such strings.
 
 use super::der::{Element, Reader, SEQUENCE, SET};
 use super::rejection::{Malformed, require};
@@ -42,7 +43,7 @@ fn decode(Element { tag, content, .. }: Element<'_>) -> Result<String, Malformed
         BMP_STRING => return decode_bmp(content),
         NUMERIC_STRING => |byte| byte.is_ascii_digit() || *byte == b' ',
         PRINTABLE_STRING | IA5_STRING => u8::is_ascii,
-        // Go and OpenSSL read it as Latin-1.
+        // Go and OpenSSL decode a T61String as Latin-1.
         T61_STRING => |_| true,
         _ => return Err(Malformed),
     };

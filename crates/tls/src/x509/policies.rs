@@ -1,7 +1,8 @@
 //! Checks the certificate policies of a chain, by RFC 5280, section 6.1.
 //!
-//! Like etcd, etched asks for no particular policy. But an intermediate CA can demand that one policy is valid along the
-//! whole chain. Only the deepest level of the RFC's tree decides that, so no other level is kept.
+//! Like etcd, etched requires no particular policy. However, an intermediate CA can require that at least one policy is
+//! valid along the whole chain. The result depends only on the deepest level of the RFC's policy tree, so only that
+//! level is stored.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +15,8 @@ const ANY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 /// Encoded OIDs.
 type Policies<'a> = BTreeSet<&'a [u8]>;
 
-/// The numbers of certificates that may follow before a policy is required, before mappings are forbidden, and before
-/// `anyPolicy` no longer counts.
+/// Three counters from RFC 5280. Each is the number of further certificates after which a rule takes effect: a policy
+/// is required (`explicit`), policy mappings are forbidden (`mapping`), or `anyPolicy` is ignored.
 #[derive(Clone, Copy)]
 struct Limits {
     explicit: u32,
@@ -26,7 +27,7 @@ struct Limits {
 impl Limits {
     const NONE: Self = Self { explicit: u32::MAX, mapping: u32::MAX, any: u32::MAX };
 
-    /// As in Go, a negative number is no limit.
+    /// Reads the limits that a certificate declares. As in Go, a negative number means no limit.
     fn of(extensions: &PolicyExtensions<'_>) -> Self {
         let limit =
             |value: Option<i64>| value.and_then(|value| value.try_into().ok()).unwrap_or(u32::MAX);
@@ -48,8 +49,8 @@ impl Limits {
     }
 }
 
-/// Returns the policies that remain valid at a certificate with the `listed` policies, whose issuer allows the
-/// `expected` ones.
+/// Returns the policies that remain valid at a certificate. `listed` are the policies in the certificate, and
+/// `expected` are the policies that its issuer allows.
 fn valid<'a>(listed: &Policies<'a>, expected: &Policies<'a>, counts_any: bool) -> Policies<'a> {
     let is_expected = |policy: &&[u8]| *policy != ANY && allows(expected, policy);
     let mut valid: Policies<'a> = listed.iter().copied().filter(is_expected).collect();

@@ -67,7 +67,7 @@ pub(super) fn uri_host(uri: &str) -> Result<String, Malformed> {
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     require(consists_of(user, "!$%&'()*+,-.:;=@_~"))?;
     check_port_and_brackets(scheme, host)?;
-    // Of the escapes that Go allows in a host, only this one yields a valid domain.
+    // Of the percent escapes that Go allows in a host, only `%25` yields a valid domain.
     require(host.split("%25").all(|part| consists_of(part, "!\"$&'()*+,-.:;<=>[]_~")))?;
     require(is_domain(host))?;
     Ok(host.replace("%25", "%"))
