@@ -1,12 +1,13 @@
 //! Applies committed entries. Only this module changes replicated state.
 //!
 //! ```text
-//! entries ──apply──> ApplyResult, one for each: the response, and changes that the member follows or logs
-//!    └───finish_batch──> BatchChanges: rows for the store's file, streams to wake
+//! entries ──apply──> one ApplyResult per entry: the response, and side effects that the member handles or logs
+//!    └───finish_batch──> BatchChanges: rows for the database file, watch streams to wake
 //! ```
-//! The applier works in the order of the log, and does the same when the server runs, in replay and in tests. It starts
-//! no thread, and uses no random numbers and no clock: `now` is only for the lessor, whose expiry is not replicated.
-//! Each entry has exactly the effect that it has in etcd, even if this server's API would refuse it.
+//! The applier processes entries in log order, and behaves identically in a running server, during WAL replay and in
+//! tests. It starts no thread, and uses neither random numbers nor a clock. The `now` argument is only for the lessor,
+//! whose expiry times are not replicated. Each entry has exactly the effect that it has in etcd, even if this server's
+//! API would reject the request.
 
 use std::time::Duration;
 
@@ -41,7 +42,8 @@ pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 /// Settings of this member that apply depends on.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Whether the remaining time of leases is stored even if the cluster's version is below 3.6. No hash includes it.
+    /// Whether the remaining TTLs of leases are persisted even if the cluster version is below 3.6. Members may differ
+    /// in this setting, because no hash includes the remaining TTLs.
     pub persists_checkpoints: bool,
     /// Maximum number of learners in the cluster.
     pub max_learners: usize,
@@ -110,14 +112,15 @@ pub struct Applier {
     revoked_leases: bool,
     notice: Option<Box<Notice>>,
     hash_jobs: Vec<HashJob>,
-    /// The compact revision whose old records are not all removed yet.
+    /// The revision of the unfinished compaction, whose obsolete records have not all been removed yet.
     pending_compaction: Option<i64>,
 }
 
 impl Applier {
     /// Creates an applier. `state` must be at the same raft index as `store`.
     ///
-    /// `first_rows` are the auth rows that a new store gets before its first entry.
+    /// `first_rows` are the initial auth rows of a new database. They are written before the changes of the first
+    /// entry.
     pub fn new(
         store: Store,
         state: ReplicatedState,
@@ -360,7 +363,8 @@ impl Applier {
         self.pending_compaction.is_some()
     }
 
-    /// Removes the old records of up to `budget` keys. None while a reader still reads below the compact revision.
+    /// Runs one compaction step, which removes the obsolete records of up to `budget` keys. Returns `None` if there is
+    /// nothing to do, or while a reader is still reading below the compact revision.
     pub fn sweep(&mut self, budget: usize) -> Option<SweepProgress> {
         self.sweep_to(i64::MAX, budget)
     }
@@ -390,8 +394,8 @@ impl Applier {
         std::mem::take(&mut self.hash_jobs)
     }
 
-    /// Evicts the records up to `upto` from memory once the database file contains them. Dropping the result frees
-    /// them.
+    /// Evicts the records up to `upto` from memory. Call this once the database file contains these records. Their
+    /// memory is freed when the result is dropped.
     pub fn evict_flushed(&mut self, upto: Revision) -> etched_mvcc::FlushedRecords {
         self.store.evict_flushed(upto)
     }

@@ -30,8 +30,8 @@ fn on_large_stack<T: Send>(
 /// Decodes an entry and passes it to `then`. An empty entry, which begins a term, has no request.
 ///
 /// # Errors
-/// [`Fatal::BadEntry`], [`Fatal::UnknownRequest`]: this member cannot skip the entry, because the others applied it.
-/// Also the errors of `then`.
+/// [`Fatal::BadEntry`] or [`Fatal::UnknownRequest`] if the entry cannot be interpreted. This member must not skip such
+/// an entry, because the other members applied it. Errors from `then` are returned too.
 pub fn with_decoded<T: Send>(
     entry: &Entry,
     then: impl FnOnce(Option<raft_request::DecodedEntry>) -> Result<T, Fatal> + Send,

@@ -79,7 +79,8 @@ errors! {
     LeaderChanged => Unavailable, "etcdserver: leader changed";
     /// The server is shutting down.
     Stopped => Unavailable, "etcdserver: server stopped";
-    // Go's client retries even writes on this message, so never return it after a request has been proposed.
+    // The Go client retries even writes when it receives this message, so never return this error after a request has
+    // been proposed.
     Redirect => Unavailable, "there is no connection available";
     /// The request timed out.
     Timeout => Unavailable, "etcdserver: request timed out";
@@ -105,7 +106,8 @@ errors! {
     MemberExists => FailedPrecondition, "etcdserver: member ID already exist";
     /// Another member already uses one of the peer URLs.
     PeerUrlExists => FailedPrecondition, "etcdserver: Peer URLs already exists";
-    /// The change would leave too few started members. etcd defines a different code, but returns this one.
+    /// The change would leave too few started members. etcd defines a different gRPC code for this error, but actually
+    /// returns `Unknown`.
     NotEnoughStarted => Unknown, "etcdserver: re-configuration failed due to not enough started members";
     /// The member is not a learner.
     MemberNotLearner => FailedPrecondition, "etcdserver: can only promote a learner member";
@@ -131,7 +133,8 @@ errors! {
     StreamFilter => Unimplemented, "RangeStream does not support revision filters";
     /// A method or an action that does not exist.
     UnknownMethod => Unknown, "etcdserver: unknown method";
-    /// Too many passwords are queued for hashing. etcd defines a different code, but returns this one.
+    /// Too many passwords are queued for hashing. etcd defines a different gRPC code for this error, but actually
+    /// returns `Unknown`.
     TooManyRequests => Unknown, "etcdserver: too many requests";
     /// Authentication cannot be enabled without the user root.
     RootUserNotExist => FailedPrecondition, "etcdserver: root user does not exist";
@@ -200,8 +203,8 @@ impl Error {
         Some(match error {
             E::Compacted => Self::Compacted,
             E::FutureRevision => Self::FutureRevision,
-            // etcd's API rejects the last three with this message. They reach apply only in entries proposed by another
-            // program.
+            // etcd's API rejects the last three cases with the "key not found" message. These cases reach apply only in
+            // entries that another program proposed.
             E::KeyNotFound | E::EmptyOperation | E::UnknownSortTarget | E::KeptKeyDeleted => {
                 Self::KeyNotFound
             }

@@ -1,9 +1,9 @@
 //! Prevents the leader from revoking a new lease that reuses the id of an expired one.
 //!
-//! A client may choose its lease id. When its lease expires, it may revoke the lease and request the same id again.
-//! Until the leader has applied both requests, it still sees the expired lease. A revocation proposed in that interval
-//! would be ordered after the grant, and delete the new lease's keys. Similarly, a checkpoint would give the new lease
-//! the old lease's remaining TTL. etcd has no such check.
+//! A client may choose its lease id. When its lease expires, the client may revoke the lease and request the same id
+//! again. Until the leader has applied both requests, the leader still sees the expired lease. A revocation that the
+//! leader proposed in that interval would be ordered after the grant, and would delete the new lease's keys. Similarly,
+//! a checkpoint would set the new lease's remaining TTL to that of the old lease. etcd has no such check.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,9 @@ use crate::raft_request::{self, Request};
 /// Returns the ids of the leases that `unapplied` revokes and then grants again. `unapplied` holds the entries after
 /// the applied index. The leader must not propose revocations or checkpoints for these ids.
 ///
-/// If apply rejects such a request, the lease remains and the lessor offers it again later. A grant alone does not
-/// count, because a client retrying a rejected grant would keep the expired lease alive forever.
+/// If apply rejects the client's revocation, the expired lease remains, and the lessor reports it as expired again
+/// later. A grant without a preceding revocation is ignored here. Otherwise a client that keeps retrying a rejected
+/// grant would keep the expired lease alive forever.
 pub fn regranted_leases(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
     let mut revoked = BTreeSet::new();
     let mut replaced = BTreeSet::new();

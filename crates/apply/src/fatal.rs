@@ -8,7 +8,7 @@ pub enum Fatal {
     BadEntry { index: u64, reason: String },
     /// A committed entry contains a request that this version does not know.
     #[error(
-        "entry {index} of the log holds request {field}, which this version does not know: a newer one wrote it"
+        "entry {index} of the log holds request {field}, which this version does not know: a newer version wrote it"
     )]
     UnknownRequest { index: u64, field: u32 },
     /// Accessing the database file failed while applying an entry.

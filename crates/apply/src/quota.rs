@@ -21,7 +21,8 @@ pub fn txn_cost(txn: &pb::TxnRequest) -> u64 {
     branch_cost(&txn.success).max(branch_cost(&txn.failure))
 }
 
-/// Whether a request may add data. Deletions do not, because they must work when the store is full.
+/// Whether a request may add data. Deletions do not count as adding data, because they must succeed when the database
+/// is full.
 pub fn adds_data(request: &raft_request::Request) -> bool {
     use raft_request::Request;
     match request {
@@ -41,7 +42,8 @@ fn branch_cost(ops: &[pb::RequestOp]) -> u64 {
         .sum()
 }
 
-/// Calls `visit` for each deletion of a transaction, in both branches and in nested ones, until it fails.
+/// Calls `visit` for each deletion in a transaction, including both branches and nested transactions. Stops at the
+/// first error.
 ///
 /// # Errors
 /// The error of `visit`.

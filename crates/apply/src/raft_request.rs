@@ -1,8 +1,9 @@
 //! The payload of a raft entry, `etcdserverpb.InternalRaftRequest`.
 //!
 //! An entry contains the request as the client encoded it, and a header with the id that routes the response to its
-//! caller. The decoder extracts the one request that is set instead of filling a struct of thirty optional messages.
-//! Unusual entries are decoded again by the rules of Go's decoder, to match what etcd members do.
+//! caller. The decoder extracts the one request that is set instead of filling a struct of thirty optional messages. An
+//! entry with an unusual encoding is decoded a second time, by the rules of Go's decoder, so that the result is the
+//! same as on etcd members.
 
 use std::collections::BTreeMap;
 
@@ -239,8 +240,8 @@ fn header_len(id: u64, caller: &Caller) -> usize {
     key_len(1) + encoded_len_varint(id) + name_len + revision_len
 }
 
-/// Whether an entry from [`encode`] may add much unflushed data to memory. A deletion adds only its keys, and must work
-/// on a full disk.
+/// Whether an entry from [`encode`] may add a lot of unflushed data to memory. Deletions are excluded, because they add
+/// only their keys, and must succeed on a full disk.
 pub fn adds_data(mut data: &[u8]) -> bool {
     let growing = [RequestKind::Put, RequestKind::Txn, RequestKind::LeaseGrant];
     decode_key(&mut data).is_ok_and(|(tag, _)| growing.iter().any(|field| *field as u32 == tag))
@@ -301,12 +302,12 @@ pub fn decode(mut data: Bytes) -> Result<DecodedEntry, DecodeError> {
     Ok(decoded(old_id, header, request, unknown))
 }
 
-/// Decodes an entry of an unusual form in the same way as etcd: it skips the same fields, merges a request that occurs
-/// twice, and chooses the same one of several requests. Transactions may be nested as deeply as in etcd, which needs a
-/// large stack.
+/// Decodes an entry with an unusual encoding in the same way as etcd. It skips the same fields, merges a request that
+/// occurs twice, and uses etcd's order of precedence if there are several requests. Transactions may be nested as
+/// deeply as in etcd, so the caller must provide a large stack.
 ///
 /// # Errors
-/// etcd cannot decode the entry either, and panics.
+/// Fails only for an entry that etcd cannot decode either. etcd panics on such an entry.
 pub fn decode_as_etcd(data: &[u8]) -> Result<DecodedEntry, Malformed> {
     let message = Schema::get().find("etcdserverpb.InternalRaftRequest");
     let mut data = as_go::rewrite(message.expect("it is in the schema"), data)?;
@@ -332,7 +333,7 @@ pub fn decode_as_etcd(data: &[u8]) -> Result<DecodedEntry, Malformed> {
         let request = Request::decode(tag, body.freeze(), txn::decode_unbounded)?;
         Ok(decoded(old_id, header, request, None))
     };
-    // `rewrite` has already returned the errors of Go's decoder. The remaining ones are prost's.
+    // `rewrite` has already reported any error that Go's decoder would find, so an error here comes from prost.
     read().map_err(|_: DecodeError| Malformed::Wire)
 }
 

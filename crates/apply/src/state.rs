@@ -63,8 +63,8 @@ pub fn each_key(
         let lessor = lessor.lock();
         last = match lessor.keys_after(lease, &key) {
             Some(keys) => check_batch(keys, check)?,
-            // The last checked key was detached since then, which cannot happen in apply. Check all keys again under
-            // one lock.
+            // The last checked key has been detached from the lease in the meantime, which cannot happen during apply.
+            // Check all keys again without releasing the lock.
             None => return lessor.keys_of(lease).try_for_each(|key| check(key)),
         };
     }

@@ -11,7 +11,8 @@ use crate::error::Error;
 use crate::raft_request::{AuthRequest, Request};
 use crate::response::AuthResponse;
 
-/// The auth store. The two atomics mirror it, so that requests need no lock while authentication is disabled.
+/// The auth store. Its enabled flag and revision are mirrored in atomics, so that requests need no lock while
+/// authentication is disabled.
 pub struct Users {
     enabled: AtomicBool,
     revision: AtomicU64,
@@ -147,7 +148,8 @@ pub fn permission_for(request: &Request) -> Option<Action<'_>> {
 }
 
 /// Hashes the plaintext password in an etcd 3.4 entry. A new member can receive such entries from a leader that has
-/// since been upgraded. If it skipped them, it would lack the root user and never enable authentication.
+/// since been upgraded. If the new member skipped these entries, it would lack the root user and never enable
+/// authentication.
 ///
 /// etcd uses a random salt. Here the salt is derived from the entry, so that every replay produces the same state.
 fn with_hashed_password(mut request: AuthRequest, index: u64) -> AuthRequest {

@@ -11,8 +11,8 @@ use crate::{Caller, Error, Store};
 
 /// The keys that are attached to leases.
 pub trait LeaseKeys {
-    /// Calls `check` for the keys of a lease, in any order, until it returns an error. A lease that does not exist has
-    /// no keys. There may be very many keys, so they must not be copied for this.
+    /// Calls `check` for the keys of a lease, in any order, until `check` returns an error. A lease that does not exist
+    /// has no keys. A lease can have very many keys, so implementations must not copy them.
     ///
     /// # Errors
     /// The first error of `check`.
@@ -91,7 +91,8 @@ struct Authorizer<'a, L> {
     caller: &'a Caller,
     user: Option<&'a User>,
     leases: &'a L,
-    /// The last lease found writable. Cached because the puts of a transaction often share a lease with many keys.
+    /// The most recent lease whose keys the caller was found to have write permission for. It is cached because the
+    /// puts of a transaction often share a lease with many keys.
     writable_lease: Cell<i64>,
 }
 

@@ -1,18 +1,20 @@
 //! The order in which etcd keeps the permissions of a role.
 //!
-//! etcd appends a new permission and sorts all by their keys with Go's `sort.Sort`. That sort is not stable: the order
-//! of permissions on one key depends on each exchange that it makes. Members must store the same order, so this module
-//! makes the same exchanges as the Go release that builds etcd 3.7. The algorithm is a pattern-defeating quicksort,
-//! whose random numbers come from the number of elements. Go 1.23 and older use other random numbers, so members of
-//! etcd that were built with them can have another order when a role has more than 12 permissions.
+//! etcd appends a new permission, and sorts all permissions by key with Go's `sort.Sort`. That sort is not stable, so
+//! the order of permissions with the same key depends on the exact sequence of swaps. Members must store the same
+//! order, so this module makes the same swaps as the Go release that builds etcd 3.7. The algorithm is a
+//! pattern-defeating quicksort, whose random number generator is seeded with the number of elements. Go 1.23 and older
+//! generate different random numbers, so etcd members built with those releases can store a different order when a role
+//! has more than 12 permissions.
 //!
 //! ```text
 //! part ── 12 or fewer ──────────────> insertion sort
 //!  │   └─ too many bad pivots ──────> heap sort
-//!  ├─ last split was unbalanced ──> three elements in the middle are exchanged with others
+//!  ├─ last partition was unbalanced ──> three elements in the middle are swapped with random elements
 //!  ├─ pivot: median of three, or of three medians
 //!  ├─ seems to be sorted ──> a few insertions are tried first
-//!  └─ split: below the pivot │ pivot │ the rest; or, with nothing below it, equal to it │ above it
+//!  └─ partition: less than the pivot │ pivot │ the rest
+//!     or, if no element can be less than the pivot: equal to the pivot │ greater than the pivot
 //! ```
 //! `compat-tests/api/permissions_test.go` compares the result with Go's own.
 
@@ -39,7 +41,7 @@ pub(crate) fn sort(permissions: &mut [Permission]) {
     }
 }
 
-/// An unsorted part of the list: `from..to`. No element before it is greater than one in it.
+/// An unsorted range of the list, `from..to`. No element before the range is greater than any element in the range.
 #[derive(Debug, Clone, Copy)]
 struct Part {
     from: usize,
@@ -69,7 +71,7 @@ impl Sorting<'_> {
         self.list[a].key < self.list[b].key
     }
 
-    /// Sorts a part, or splits it.
+    /// Sorts `part` if it can be sorted directly. Otherwise partitions it, and queues the remaining work.
     fn advance(&mut self, mut part: Part) {
         let Part { from, to, .. } = part;
         if to - from <= INSERTION_MAX {
@@ -121,8 +123,8 @@ impl Sorting<'_> {
         }
     }
 
-    /// Moves the pivot to `from`, and the elements for the left side before the others. Returns the start of the right
-    /// side, and whether elements were moved.
+    /// Partitions `from..to`. Moves the pivot to `from`, followed by the elements for which `is_left` is true. Returns
+    /// the start of the right side, and whether any other element was moved.
     fn split(
         &mut self,
         from: usize,
@@ -207,8 +209,8 @@ impl Sorting<'_> {
         false
     }
 
-    /// Exchanges elements in the middle, to break a pattern that caused an unbalanced split. The random numbers are
-    /// those of an xorshift (13, 7, 17) that starts with the length.
+    /// Swaps elements in the middle of the range with random elements, to break a pattern that caused an unbalanced
+    /// partition. The random numbers come from an xorshift (13, 7, 17) generator that is seeded with the length.
     fn scatter(&mut self, from: usize, to: usize) {
         let length = to - from;
         let mask = (1_u64 << (usize::BITS - length.leading_zeros())) - 1;

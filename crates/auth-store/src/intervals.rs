@@ -1,9 +1,9 @@
 //! Reproduces etcd's permission check for an inverted range, whose end is before its start.
 //!
 //! Such a range contains no keys, but all members must agree on whether to reject a transaction that uses one. etcd
-//! searches a red-black tree of the user's permissions for one that contains the start of the range. It skips a subtree
-//! when the parent entry starts too late, even if the subtree holds a match. This module therefore builds the same
-//! tree, node for node.
+//! searches a red-black tree of the user's permissions for a permission that contains the start of the range. The
+//! search skips a node's subtrees if the node's permission starts at or after the end of the range, even if a subtree
+//! holds a match. The result thus depends on the shape of the tree, so this module builds the same tree, node for node.
 
 use bytes::Bytes;
 
@@ -137,7 +137,7 @@ impl IntervalTree {
         self.nodes[self.root].red = false;
     }
 
-    /// Rotates a node down to `side`. Returns the child that takes its place.
+    /// Rotates `node` down in the direction `side`. Returns the child that takes its place.
     fn rotate(&mut self, node: usize, side: usize) -> usize {
         let child = self.nodes[node].children[1 - side];
         self.nodes[node].children[1 - side] = self.nodes[child].children[side];

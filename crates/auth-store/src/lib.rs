@@ -59,10 +59,11 @@ impl Caller {
         self.username.is_empty() && self.revision == 0
     }
 
-    /// The user of a client certificate whose subject has `common_name`, at the store's `revision`.
+    /// Returns the caller for a client certificate whose subject has `common_name`. `revision` is the auth store's
+    /// current revision.
     ///
-    /// None if the request came through the JSON gateway, because the certificate is then that of the gateway. An empty
-    /// name is an unknown user, not a missing one.
+    /// Returns `None` if the request came through the JSON gateway, because the certificate then belongs to the
+    /// gateway. An empty common name yields an unknown user, not an anonymous caller.
     pub fn from_certificate(
         common_name: &str,
         through_gateway: bool,

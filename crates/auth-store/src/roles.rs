@@ -76,8 +76,8 @@ impl Store {
         self.role_changed(&request.name)
     }
 
-    /// Whether [`Self::grant_permission`] would leave in place an older permission for the same range, which allows an
-    /// access that the new one does not.
+    /// Whether [`Self::grant_permission`] would keep an older permission for the same range that allows an access which
+    /// the new permission does not allow.
     pub fn grant_leaves_conflicting_permission(
         &self,
         request: &pb::AuthRoleGrantPermissionRequest,

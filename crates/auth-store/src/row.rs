@@ -13,11 +13,12 @@ pub(crate) const REVISION: &[u8] = b"authRevision";
 /// A table of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Table {
-    /// `auth`: `authEnabled`, one byte 0 or 1; `authRevision`, u64 BE.
+    /// The bucket `auth`. The value of `authEnabled` is one byte, 0 or 1. The value of `authRevision` is a big-endian
+    /// u64.
     Auth,
-    /// `authUsers`: name, `authpb.User`.
+    /// The bucket `authUsers`, which maps each user name to an `authpb.User`.
     Users,
-    /// `authRoles`: name, `authpb.Role`.
+    /// The bucket `authRoles`, which maps each role name to an `authpb.Role`.
     Roles,
 }
 
@@ -32,7 +33,7 @@ pub(crate) struct StoredUser {
     /// The user's role names, in sorted order.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub(crate) roles: Vec<Bytes>,
-    /// None in rows of old releases, whose users all have a password.
+    /// `None` in rows written by old releases, in which every user has a password.
     #[prost(message, optional, tag = "4")]
     pub(crate) options: Option<authpb::UserAddOptions>,
 }

@@ -54,7 +54,8 @@ impl User {
         self.stored.roles.iter().any(|own| own == role)
     }
 
-    /// Called for every key of a request. Like etcd, it relies on the roles being sorted.
+    /// Whether the user has the root role. This is called for every key of a request. As in etcd, the lookup relies on
+    /// the roles being sorted.
     pub(crate) fn is_root(&self) -> bool {
         self.stored.find_role(ROOT).is_ok()
     }
@@ -112,7 +113,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Gives a new store its first revision. A store that has one is not changed.
+    /// Sets the revision of a new store to 1. Does nothing if the store already has a revision.
     pub fn init_revision(&mut self) -> Vec<Row> {
         if self.revision == 0 { vec![self.next_revision()] } else { Vec::new() }
     }
@@ -168,7 +169,7 @@ impl Store {
         Ok(Password { hash, revision: self.revision })
     }
 
-    /// Checks that `username` can still get a token. The password was checked before.
+    /// Checks that a token may still be issued to `username`. The caller has already verified the password.
     ///
     /// # Errors
     /// [`Error::NotEnabled`]; [`Error::Failed`] if the user was deleted or no longer has a password.

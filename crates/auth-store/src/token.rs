@@ -1,4 +1,4 @@
-//! Simple tokens. A token has a random prefix, a dot, and the index that the member had applied at the login.
+//! Simple tokens. A token consists of a random prefix, a dot, and the member's applied index at the time of the login.
 //!
 //! Only the prefix identifies the token, because the index depends on the member that served the login. Tokens exist
 //! only in the memory of this member. A token becomes invalid when it has not been used for its TTL, when the password
@@ -22,8 +22,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
-/// Converts random bytes to the prefix of a token. None if too few of the bytes can be used: some are skipped so that
-/// all letters are equally likely.
+/// Converts random bytes to a token prefix. Some byte values are skipped, so that all letters are equally likely.
+/// Returns `None` if too few bytes remain.
 pub fn prefix_from_random(random: &[u8]) -> Option<String> {
     let whole = 256 / ALPHABET.len() * ALPHABET.len();
     let unbiased = random.iter().map(|byte| usize::from(*byte)).filter(|byte| *byte < whole);
@@ -91,8 +91,8 @@ impl SimpleTokens {
         self.by_prefix.retain(|_, token| is_kept(&token.username));
     }
 
-    /// Rebases expiry times onto a clock that started `later` than the previous one. Each token still expires at the
-    /// same instant.
+    /// Converts the expiry times to a new clock. `later` is the time between the start of the previous clock and the
+    /// start of the new clock. Each token still expires at the same instant.
     pub fn change_clock(&mut self, later: Duration) {
         self.next_sweep = Duration::ZERO;
         for token in self.by_prefix.values_mut() {

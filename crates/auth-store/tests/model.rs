@@ -20,7 +20,7 @@ const REQUESTS: usize = 25;
 /// Maximum nesting depth of transactions.
 const DEPTH_MAX: u32 = 4;
 
-/// Keys that permissions and requests name.
+/// The keys that are used in permissions and requests.
 const KEYS: [&str; 13] =
     ["a", "a\0", "b", "b\0", "c", "c\0", "d", "d\0", "e", "e\0", "f", "f\0", "z"];
 /// Keys between and after those in [`KEYS`], which only a range can cover.

@@ -10,7 +10,8 @@ use etched_auth_store::{Caller, ROOT, SimpleTokens};
 
 use super::{Auth, TokenProvider};
 
-/// Simple tokens carried across a member's restart from a snapshot, with the users and roles from before the restart.
+/// The simple tokens that are preserved while a member restarts from a snapshot, together with the users and roles from
+/// before the restart.
 pub struct KeptTokens {
     tokens: SimpleTokens,
     users: Arc<Users>,
@@ -23,8 +24,8 @@ impl Auth {
             self.passwords.invalidate_cache(self.revision());
         }
         match request {
-            // A login through a member that uses JWT has an empty prefix. Do not register it, because that token would
-            // be trivial to guess.
+            // If the member that served the login uses JWT, the simple token prefix is empty. Do not register an empty
+            // prefix, because the token would be trivial to guess.
             AuthRequest::Authenticate(request) if !request.simple_token.is_empty() => {
                 self.with_simple_tokens(|tokens| {
                     tokens.assign(request.simple_token.clone(), &request.name, now);

@@ -61,8 +61,8 @@ impl Credentials {
         self.0.is_none()
     }
 
-    /// The user that the certificate names. None if there is a token, which takes precedence, or if the call came
-    /// through the JSON gateway.
+    /// Returns the user name from the client certificate. Returns `None` if there is a token, which takes precedence,
+    /// or if the call came through the JSON gateway.
     pub fn certificate_user(&self) -> Option<&str> {
         let fields = self.0.as_ref()?;
         fields.common_name.as_deref().filter(|_| fields.token.is_none() && !fields.through_gateway)

@@ -34,7 +34,7 @@ pub enum KeyError {
     #[error("auth: missing key data")]
     Missing,
     /// The private key is not in PEM format.
-    #[error("the private key file is no PEM file")]
+    #[error("the private key file is not in PEM format")]
     NotPem,
     /// The private key is invalid, or belongs to another method.
     #[error("the private key is refused: {0}")]

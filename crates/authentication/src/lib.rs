@@ -40,7 +40,7 @@ pub use key::KeyError;
 pub use passwords::Passwords;
 use workers::WorkerPool;
 
-/// Number of random bytes to draw for a token prefix. One draw is almost always enough.
+/// Number of random bytes to generate per attempt to build a token prefix. One attempt is almost always enough.
 const TOKEN_RANDOM_BYTES: usize = 64;
 
 /// Authentication and authorization of one member.
@@ -222,9 +222,9 @@ impl Auth {
 
     /// Returns the token for an applied login: `assigned` for simple tokens, otherwise a newly signed token.
     ///
-    /// Signing uses a dedicated thread, because the password threads have long queues and the threads for large reads
-    /// may wait for each other. One thread is enough, since a signature takes a hundredth of the time of a password
-    /// hash.
+    /// Signing uses a dedicated thread. The password threads are unsuitable because their queue can be long, and the
+    /// threads for large reads because they may wait for each other. One thread is enough, since a signature takes a
+    /// hundredth of the time of a password hash.
     ///
     /// # Errors
     /// [`Error::VerifyOnly`], [`Error::TooManyRequests`], [`Error::Stopped`]; [`Error::AuthFailed`] if tokens are

@@ -28,7 +28,7 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    /// Hashes passwords at `cost`, or at the default cost if bcrypt does not allow this one.
+    /// Creates a hasher with the bcrypt cost `cost`. Uses the default cost if `cost` is outside bcrypt's range.
     pub(super) fn new(cost: u64) -> Self {
         let cost = match u32::try_from(cost) {
             Ok(fits) if COSTS.contains(&cost) => fits,
@@ -44,14 +44,15 @@ impl Passwords {
             }
         };
         let cores = etched_system::cores();
-        // Half of the cores get a thread of normal priority. The rest get one of low priority, which yields to
-        // requests.
+        // Use one thread of normal priority for each of half of the cores. For each remaining core, use a thread of low
+        // priority, which yields the CPU to requests.
         let own = (cores / 2).max(1);
         let workers = WorkerPool::new("passwords", own, cores - own);
         Self { cost, workers, cache: PasswordCache::new() }
     }
 
-    /// For the simulation, whose clock does not wait for other threads: callers hash passwords on their own thread.
+    /// Makes callers hash passwords on their own thread. The simulation needs this, because its clock does not wait for
+    /// other threads.
     pub fn hash_inline(&self) {
         self.workers.run_inline();
     }
@@ -90,11 +91,12 @@ impl Passwords {
         Ok(STANDARD.encode(self.hash(password).await?))
     }
 
-    /// Compares `password` with the stored one. If they are equal, returns the revision of the auth store at which this was
-    /// true. The stored password may change while other logins are checked, so `stored` reads it when it is needed.
+    /// Verifies `password` against the stored hash. If it matches, returns the auth store revision at which the hash
+    /// was read. The stored hash may change while this login is queued behind other logins, so the callback `stored` is
+    /// called each time the hash is needed.
     ///
     /// # Errors
-    /// Those of `stored`, [`Error::TooManyRequests`].
+    /// Any error from `stored`, or [`Error::TooManyRequests`].
     pub async fn check(
         &self,
         password: &str,
@@ -249,7 +251,7 @@ pub(crate) mod tests {
 
     type Running<'a> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>>;
 
-    /// Jobs that end when their gates are dropped.
+    /// Jobs that block worker threads. Each job ends when its sender in `gates` is dropped.
     pub(crate) struct Busy<'a> {
         gates: Vec<std::sync::mpsc::Sender<()>>,
         waiting: Vec<Running<'a>>,
@@ -264,7 +266,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Threads for passwords, the helpers included.
+    /// Returns the number of password threads, including the low-priority helper threads.
     pub(crate) fn threads() -> usize {
         std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
     }

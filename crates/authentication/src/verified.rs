@@ -30,7 +30,8 @@ const CAPACITY: usize = 10_000;
 pub(super) type Digest = [u8; 32];
 
 pub(super) struct PasswordCache {
-    /// Created on the first login, because a process's first random numbers take about 100 ms.
+    /// The HMAC key. It is created on the first login, because generating a process's first random numbers takes about
+    /// 100 ms.
     key: LazyLock<hmac::Key>,
     state: Arc<Mutex<CacheState>>,
 }

@@ -10,11 +10,12 @@ use etched_apply::error::Error;
 use etched_system::pool::{Pool, Task};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Maximum number of queued requests. Further ones are rejected, because the queue already holds half an hour of CPU
-/// time at the default cost. This far exceeds the number of clients that lose their tokens at once.
+/// Maximum number of queued requests. Further requests are rejected, because a full queue already represents half an
+/// hour of CPU time at the default bcrypt cost. The limit far exceeds the number of clients that lose their tokens at
+/// the same time.
 pub(super) const WAITING_MAX: usize = 30_000;
 
-/// Two groups of threads with a common queue. The threads end when they are idle, or when this is dropped.
+/// Two groups of threads with a common queue. The threads exit when they are idle, or when the pool is dropped.
 pub(super) struct WorkerPool {
     primary: ThreadGroup,
     /// Threads that use only idle cores.
@@ -41,7 +42,7 @@ pub(super) struct WorkerPermit<'a> {
 struct WaitGuard<'a>(&'a AtomicUsize);
 
 impl WorkerPool {
-    /// A pool of `threads` threads, and `helpers` threads that use only idle cores.
+    /// Creates a pool with `threads` primary threads, and `helpers` additional threads that use only idle cores.
     pub(super) fn new(name: &'static str, threads: usize, helpers: usize) -> Self {
         let group = |threads, count| ThreadGroup {
             threads,
@@ -62,7 +63,7 @@ impl WorkerPool {
     /// Waits for a free thread.
     ///
     /// # Errors
-    /// [`Error::TooManyRequests`] when too many wait, [`Error::Stopped`].
+    /// [`Error::TooManyRequests`] if the queue is full, or [`Error::Stopped`].
     pub(super) async fn acquire(&self) -> Result<WorkerPermit<'_>, Error> {
         let _waiting = WaitGuard::enter(&self.waiting)?;
         tokio::select! {

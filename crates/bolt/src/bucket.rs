@@ -65,7 +65,7 @@ impl<'d, S: Source> Bucket<'d, S> {
     /// All elements in the order of their keys.
     ///
     /// # Errors
-    /// [`Error::Damaged`] for the first pages, [`Error::Io`].
+    /// [`Error::Damaged`] if one of the first pages is corrupt, [`Error::Io`].
     pub fn entries(&self) -> Result<Entries<'d, S>> {
         let pages_left = self.database.meta().pages;
         let mut entries = Entries { database: self.database, path: Vec::new(), pages_left };
@@ -131,7 +131,7 @@ impl<'d, S: Source> Bucket<'d, S> {
     }
 }
 
-/// Checks what key ordering cannot: that a branch has children and is not too deep.
+/// Checks that a node is not empty and not too deep in the tree. The check of the key order detects neither problem.
 pub(crate) fn check_inner(node: &Node, depth: usize) -> Result<()> {
     if depth > DEPTH_MAX {
         return Err(Error::damaged(node.page(), "lies too deep"));

@@ -86,8 +86,8 @@ impl<S: Source> Checker<'_, S> {
         Ok(())
     }
 
-    /// Checks the free list. It holds page ids in ascending order, preceded by their count if that does not fit into
-    /// the header's 16 bits.
+    /// Checks the free list, which holds page IDs in ascending order. If their count does not fit into the 16-bit field
+    /// of the page header, the count precedes the IDs.
     fn free_list(&mut self) -> Result<()> {
         let first = self.database.meta().freelist;
         let mut start = [0; HEADER_BYTES + 8];

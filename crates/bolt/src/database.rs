@@ -7,16 +7,16 @@ use crate::layout::{ELEMENT_BYTES, HEADER_BYTES, Header, Meta};
 use crate::node::{self, Node};
 use crate::source::Source;
 
-/// The accepted page sizes. bbolt searches this range for its second meta page too.
+/// The accepted page sizes. bbolt tries the same range of sizes when it searches for the second meta page.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 1 << 9..=1 << 24;
-/// Maximum size of a leaf or branch, including overflow pages. etcd rejects far smaller requests, so a larger node is
-/// corrupt.
+/// Maximum size of a leaf or branch, including overflow pages. etcd's request size limit is far below this size, so a
+/// larger node must be corrupt.
 const NODE_BYTES_MAX: u64 = 512 << 20;
 
 /// A bbolt file, open for reading.
 ///
-/// Opening reads only the meta pages. Later, each iterator has one path of pages in memory. The file is not locked, so
-/// it must not be written at the same time.
+/// Opening reads only the meta pages. After that, each iterator holds only the pages on the path from the root to its
+/// position. The file is not locked, so nothing may write to it while it is open.
 #[derive(Debug)]
 pub struct Database<S> {
     source: S,
@@ -94,7 +94,8 @@ impl<S: Source> Database<S> {
         id * self.meta.page_size as u64
     }
 
-    /// Reads the overflow pages, after checking that the page's elements need as many as its header claims.
+    /// Reads the overflow pages of a node, after checking that its elements really need as many pages as its header
+    /// claims.
     fn read_overflow(&self, id: u64, header: Header, bytes: &mut Vec<u8>) -> Result<()> {
         let page_size = u64::from(self.meta.page_size);
         let length = (u64::from(header.overflow) + 1) * page_size;
@@ -130,7 +131,8 @@ fn newest_meta(source: &impl Source, length: u64) -> Result<Meta> {
     let first = meta_at(source, length, 0);
     let positions: Vec<u64> = match &first {
         Ok(meta) => vec![u64::from(meta.page_size)],
-        // Without the first meta page, the page size is unknown.
+        // The second meta page starts at the page size. If the first meta page is invalid, the page size is unknown, so
+        // all sizes are tried. After an I/O error, none is tried.
         Err(Error::Io(_)) => Vec::new(),
         Err(_) => (9..=24).map(|bits| 1 << bits).collect(),
     };

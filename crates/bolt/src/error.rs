@@ -56,7 +56,7 @@ pub enum Error {
         /// The hash computed from the contents.
         found: [u8; 32],
     },
-    /// A key to be written is empty, too long or not above the one before it.
+    /// A key to be written is empty, too long, or not greater than the previous key.
     #[error("cannot write key: {0}")]
     Unwritable(&'static str),
     /// The contents differ between the measuring pass and the writing pass.

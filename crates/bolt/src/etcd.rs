@@ -2,11 +2,11 @@
 //!
 //! | bucket | key | value |
 //! | --- | --- | --- |
-//! | `key` | revision: 17 bytes, 18 for a tombstone, see [`Revision`] | `mvccpb.KeyValue`; of a tombstone only its key |
-//! | `meta` | a name, see [`meta`] | there |
+//! | `key` | revision: 17 bytes, 18 for a tombstone, see [`Revision`] | `mvccpb.KeyValue` (tombstone: key only) |
+//! | `meta` | a name, see [`meta`] | depends on the key |
 //! | `lease` | lease ID, u64 big endian | `leasepb.Lease` |
 //! | `members` | member ID, hexadecimal without leading zeros | JSON of the member |
-//! | `members_removed` | the same | `removed` |
+//! | `members_removed` | member ID, as in `members` | `removed` |
 //! | `cluster` | `clusterVersion`, `downgrade` | version as text; JSON |
 //! | `auth` | `authEnabled`, `authRevision` | one byte; u64 big endian |
 //! | `authUsers` | user name | `authpb.User` |
@@ -46,7 +46,7 @@ pub const BUCKETS: [&str; 10] =
 pub mod meta {
     /// u64 big endian: index of the last entry that is applied.
     pub const CONSISTENT_INDEX: &str = "consistent_index";
-    /// u64 big endian: its term.
+    /// u64 big endian: term of the last entry that is applied.
     pub const TERM: &str = "term";
     /// JSON of `raftpb.ConfState`.
     pub const CONF_STATE: &str = "confState";

@@ -1,16 +1,16 @@
-//! The bytes of pages: header, elements, meta. All numbers are little endian, as on every machine that etcd
-//! runs on.
+//! The binary layout of pages: page headers, elements and meta pages. All numbers are little endian, as on every
+//! machine that etcd runs on.
 //!
 //! ```text
 //! page     u64 id | u16 flags | u16 count | u32 overflow | elements | data
 //! leaf     u32 flags | u32 position | u32 key length | u32 value length
 //! branch   u32 position | u32 key length | u64 page of the child
-//! bucket   u64 root page, 0 when a page follows here | u64 sequence     (the value of a leaf element)
+//! bucket   u64 root page, 0 if an inline page follows | u64 sequence     (the value of a leaf element)
 //! meta     u32 magic | u32 version | u32 page size | u32 flags | bucket | u64 free list | u64 pages | u64 transaction
-//!          | u64 FNV-1a of all before
+//!          | u64 FNV-1a of the preceding fields
 //! ```
-//! A position counts from the first byte of its element. A page with overflow n goes on through the n pages
-//! behind it.
+//! A position is an offset from the first byte of its element. A page with an overflow of n extends over the n pages
+//! that follow it.
 
 use crate::error::{Error, Result};
 
@@ -52,7 +52,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(array(bytes, at))
 }
 
-/// Callers have checked the length; a byte beyond it reads as 0.
+/// Returns the `N` bytes at `at`, or zeros if they are out of bounds. Callers check the length beforehand.
 fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut found = [0; N];
     if let Some(part) = bytes.get(at..).and_then(|rest| rest.get(..N)) {

@@ -1,26 +1,27 @@
-//! Reading and writing bbolt files, which etcd's databases and snapshots are.
+//! Reads and writes bbolt files, the format of etcd's databases and snapshots.
 //!
 //! ```text
-//! file ──> Database ──> Bucket ──> Entries        (pages when needed, each checked before use)
-//! Builder::measure, Builder::write ──> file       (forwards, page by page)
+//! file ──> Database ──> Bucket ──> Entries        (pages are read on demand, and checked before use)
+//! Builder::measure, Builder::write ──> file       (written sequentially, page by page)
 //! ```
 //! Invariants:
-//! - No file causes a panic, an endless walk, or more memory than one path of pages.
-//! - The reader, bbolt's own check and etcd accept all files of the writer.
+//! - No input file causes a panic or an endless traversal, or needs more memory than the pages on one root-to-leaf
+//!   path.
+//! - Every file that this crate writes is accepted by its reader, by bbolt's own check and by etcd.
 //!
-//! It knows nothing of etched's own storage, and takes no locks.
+//! This crate is independent of etched's own storage, and takes no locks.
 //!
-//! | file | what |
+//! | module | contents |
 //! | --- | --- |
-//! | `layout` | headers, elements, meta as bytes |
-//! | `source` | reading at positions |
+//! | `layout` | the binary layout of headers, elements and meta pages |
+//! | `source` | positional reads |
 //! | `database` | an open file |
-//! | `node` | one page, checked |
-//! | `bucket` | looking up and walking |
-//! | `check` | all pages of a file |
+//! | `node` | one validated page |
+//! | `bucket` | key lookup and iteration |
+//! | `check` | the integrity check of a whole file |
 //! | `tree`, `writer` | writing |
-//! | `etcd` | what etcd keeps in which bucket |
-//! | `snapshot` | the hash at the end; what `etcdutl snapshot status` says |
+//! | `etcd` | the contents of etcd's buckets |
+//! | `snapshot` | the trailing hash, and the summary that `etcdutl snapshot status` prints |
 
 mod bucket;
 mod check;

@@ -1,4 +1,4 @@
-//! One leaf or branch page in memory. All of it is checked before anything in it is used.
+//! One leaf or branch page in memory. The whole page is validated before any part of it is used.
 
 use crate::error::{Error, Result};
 use crate::layout::{
@@ -135,7 +135,7 @@ pub(crate) fn check_offsets(page: u64, bytes: &[u8], length: usize) -> Result<us
         if offsets.key < free_from || offsets.end > length {
             return Err(Error::damaged(page, format!("element {at} lies outside")));
         }
-        // bbolt limits the length of a key, whereas a bucket name is limited only by the page.
+        // bbolt enforces this limit for keys, but not for bucket names. This check applies it to both.
         if offsets.value - offsets.key > KEY_BYTES_MAX {
             return Err(Error::damaged(page, format!("key {at} is too long")));
         }

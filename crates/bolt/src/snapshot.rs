@@ -173,7 +173,7 @@ pub fn version<S: Source>(database: &Database<S>) -> Result<String> {
     Ok(version.map(|text| String::from_utf8_lossy(&text).into_owned()).unwrap_or_default())
 }
 
-/// The keys that exist, as randomly seeded 128-bit hashes.
+/// The set of live keys. Each key is represented by a randomly seeded 128-bit hash.
 #[derive(Default)]
 struct LiveKeys {
     hashers: [RandomState; 2],

@@ -16,10 +16,10 @@ pub(crate) const PAGE_SIZE: usize = 4096;
 /// Minimum number of children of a branch. bbolt panics when it deletes from a page without siblings.
 const CHILDREN_MIN: usize = 2;
 
-/// A leaf that spans fewer pages than this may grow by more overflow pages instead of leaving much of its last page
-/// empty. Otherwise values of half a page or more would take up to twice their size.
+/// A leaf that spans fewer pages than this may be extended with more overflow pages, to avoid leaving much of its last
+/// page empty. Without this, values of half a page or more would occupy up to twice their size on disk.
 const LEAF_PAGES_MAX: usize = 4;
-/// A leaf accepts another element if more than 1/n of it would stay empty.
+/// A leaf is extended for another element if more than `1 / SLACK_DIVISOR` of the leaf would otherwise remain empty.
 const SLACK_DIVISOR: usize = 8;
 
 /// Assigns page IDs and writes the pages.
@@ -145,7 +145,7 @@ impl Node {
 pub(crate) struct Tree {
     /// The current node of each level, starting with the leaf.
     levels: Vec<Node>,
-    /// No leaf was written yet.
+    /// Whether the tree still consists of a single leaf, which has not been written yet.
     one_leaf: bool,
 }
 

@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::layout::{BUCKET_HEADER_BYTES, IS_BUCKET, KEY_BYTES_MAX, Meta, NO_FREELIST};
 use crate::tree::{PAGE_SIZE, PageWriter, Tree};
 
-/// The transaction id in the first meta page. The second one has the previous id.
+/// The transaction id in the first meta page. The id in the second meta page is lower by one.
 const TRANSACTION: u64 = 2;
 /// Maximum value length in bbolt.
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;

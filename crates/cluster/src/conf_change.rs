@@ -4,12 +4,13 @@
 //! raft log entry ──decode──> ConfChange ──validate──> Change ──> raft, Cluster
 //!                                             └──> Refused: raft and the rows are unchanged
 //! ```
-//! The proposer validated the change against the membership at proposal time. Apply therefore validates it again, using
-//! only the change and the current members. A change in the raft log is only a request, so code that derives the
-//! membership from the log must use this module too.
+//! The proposer validated the change against the membership at proposal time, which may have changed since. Apply
+//! therefore validates the change again, using only the change and the current members. A change in the raft log may
+//! thus be rejected, so code that derives the membership from the log must use this module too.
 //!
-//! The order of the checks matters, because an entry may break several rules, and an unreadable member stops the
-//! server. Checks that do not need the member come first. An entry that they reject does not stop the server.
+//! The order of the checks matters, because an entry may break several rules, and a change whose member JSON cannot be
+//! decoded stops the server. The checks that do not need the JSON come first, so an entry that fails one of these
+//! checks does not stop the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,8 +60,8 @@ pub enum MembershipError {
 pub enum ConfChangeError {
     /// Every member rejects the change and continues with the next entry.
     Refused(MembershipError),
-    /// The change cannot be decoded. The server must stop, as etcd does: if it skipped the entry, it could diverge from
-    /// members that can decode it.
+    /// The change cannot be decoded. The server must stop, as etcd does. If the server skipped the entry, it could
+    /// diverge from members that can decode the entry.
     Malformed(String),
 }
 
@@ -225,7 +226,8 @@ mod tests {
             (RemoveNode, 3, "", IdRemoved),
             (UpdateNode, 3, own, IdRemoved),
             (AddNode, 1, own, IdExists),
-            // An existing id is reported before a URL conflict, and both before an id mismatch within the entry.
+            // An existing id is reported before a URL conflict. Both are reported before a mismatch between the
+            // change's node id and the id in its JSON.
             (AddNode, 2, taken, IdExists),
             (AddNode, 4, taken, PeerUrlExists),
             (AddNode, 9, taken, PeerUrlExists),

@@ -36,7 +36,8 @@ pub enum ClusterState {
     Existing,
 }
 
-/// The discovery service: another etcd cluster through which the members of a new one find each other.
+/// The settings for the discovery service, which is another etcd cluster through which the members of a new cluster
+/// find each other.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Discovery {
     /// The service's endpoints, with or without a scheme.

@@ -1,4 +1,4 @@
-//! One member of the cluster, and its JSON form in etcd's store.
+//! One member of the cluster, and the JSON form in which etcd stores it.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -77,7 +77,7 @@ impl Member {
     }
 }
 
-/// Writes JSON like Go, which escapes some characters that serde does not. All members must store the same bytes.
+/// Encodes JSON as Go does. Go escapes some characters that serde does not, and all members must store the same bytes.
 pub(crate) fn go_json(value: &impl Serialize) -> Bytes {
     let json =
         serde_json::to_string(value).expect("strings, numbers and booleans always serialize");

@@ -75,8 +75,8 @@ fn split_url(url: &str) -> Option<MemberUrl<'_>> {
     MemberUrl::split(url).filter(|url| url.scheme.starts_with("http"))
 }
 
-/// Normalizes a URL, so that equal addresses have equal texts. Also replaces `localhost` by its address, which etcd has
-/// to look up.
+/// Normalizes a URL, so that equal addresses compare equal as strings. Also replaces `localhost` with its IP address,
+/// whereas etcd resolves that name with a lookup.
 fn normalize(url: &str) -> String {
     let Some(MemberUrl { scheme, host, port }) = split_url(url) else { return url.to_owned() };
     let host = host.to_ascii_lowercase();

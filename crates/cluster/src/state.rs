@@ -155,7 +155,7 @@ impl Cluster {
         vec![(Table::Members, hex_key(id), None), removed_row(id)]
     }
 
-    /// Sets the name and client URLs that a member has published. Does nothing if the member was removed before.
+    /// Sets the name and client URLs that a member has published. Does nothing if the member has already been removed.
     pub fn set_attributes(&mut self, id: u64, name: String, client_urls: Vec<String>) -> Vec<Row> {
         let Some(member) = self.members.get_mut(&id) else { return Vec::new() };
         member.name = name;
@@ -180,7 +180,7 @@ impl Cluster {
         vec![(Table::Cluster, Bytes::from_static(b"clusterVersion"), Some(version.into()))]
     }
 
-    /// Whether the cluster has a version, and it is at least this one.
+    /// Whether the cluster version is known and is at least `major.minor`.
     pub fn version_at_least(&self, major: u64, minor: u64) -> bool {
         at_least(&self.version, (major, minor))
     }
@@ -236,7 +236,7 @@ impl Cluster {
     }
 }
 
-/// Whether a store at this cluster version records its schema version. etcd has done so since 3.6.
+/// Whether a database at this cluster version records its schema version. etcd has done so since 3.6.
 pub fn has_storage_version(version: &str) -> bool {
     at_least(version, (3, 6))
 }

@@ -1,7 +1,7 @@
 //! Encodes the members in the format of etcd's v2 store, and decodes such a store.
 //!
-//! Up to 3.6, etcd also reads the members from the v2 store, which it expects in raft snapshots. It exits if the store
-//! is missing, or if a member being removed is not in it.
+//! Up to 3.6, etcd also reads the members from the v2 store, and expects raft snapshots to contain a v2 store. etcd
+//! exits if the v2 store is missing, or does not contain a member that is being removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

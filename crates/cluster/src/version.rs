@@ -18,7 +18,7 @@ pub const OLDEST_MEMBER: Version = Version::from_minor(5);
 /// The lowest cluster version. A new cluster uses it until the versions of all members are known.
 const MIN_CLUSTER: Version = Version { major: 3, minor: 0, patch: 0 };
 
-/// A version of three numbers. A suffix (`-rc.0`, `+build`) is checked and ignored.
+/// A version of the form `major.minor.patch`. A suffix (`-rc.0`, `+build`) is validated and then ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
     major: i64,
@@ -74,7 +74,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// The next step for the cluster's version.
+/// The decision on whether and how to change the cluster version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
     Keep,
@@ -109,10 +109,11 @@ pub fn decide(
     }
 }
 
-/// Returns the version that a server advertises to hold the cluster at version `cluster`, or `None` if no hold is
-/// needed.
+/// Returns the version that a server advertises to prevent the cluster version from rising above `cluster`. Returns
+/// `None` if the server should advertise its real version.
 pub fn held_version(cluster: Version) -> Option<Version> {
-    // Do not hold at `MIN_CLUSTER`, which a new cluster uses only until all members have reported their versions.
+    // Do not pin the version at `MIN_CLUSTER`, which a new cluster uses only until all members have reported their
+    // versions.
     (MIN_CLUSTER < cluster && cluster < OWN).then(|| cluster.max(OLDEST_MEMBER))
 }
 
@@ -161,7 +162,8 @@ pub enum ClusterVersionError {
 /// Parses the version in a `ClusterVersionSetRequest`.
 ///
 /// # Errors
-/// This server cannot be a member of such a cluster. etcd panics then.
+/// Fails if the text is not a version, or if this server cannot be a member of a cluster with that version. etcd panics
+/// in these cases.
 pub fn parse_compatible(text: &str) -> Result<Version, ClusterVersionError> {
     let version =
         Version::parse(text).ok_or_else(|| ClusterVersionError::Malformed(text.to_owned()))?;

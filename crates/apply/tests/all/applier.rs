@@ -129,7 +129,7 @@ fn a_compaction_is_stored_when_it_is_applied_and_again_when_it_is_swept() {
     assert_eq!(member.finish_batch().commit.rows, [row(SCHEDULED_COMPACTION, 150)]);
     drop(member.applier.take_hash_jobs());
     assert_eq!(member.applier.sweep(1).expect("work").finished, None);
-    // A second compaction arrives while the first one is swept.
+    // A second compaction is applied while the first compaction is still removing records.
     member.accept([compaction(201)]);
     member.finish_batch();
     drop(member.applier.take_hash_jobs());
