@@ -21,7 +21,7 @@ const EROFS: i32 = 30;
 pub enum Loss {
     /// Only the process was killed. Nothing is lost, but unsynced data stay unsynced.
     Process,
-    /// The power failed and nothing that was not synced had reached the disk.
+    /// The power failed before any unsynced data had reached the disk.
     Unsynced,
     /// The power failed. The seed decides which unsynced sectors and directory entries had reached the disk.
     Torn(u64),
@@ -37,15 +37,15 @@ struct Shared {
     unlocked: Condvar,
 }
 
-/// The free space that is reported to a store.
+/// Determines the free space that is reported for the database file's volume.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) enum StoreVolume {
     /// The free space is unlimited.
     #[default]
     Unlimited,
-    /// This many bytes are free, whatever the store writes.
+    /// This many bytes are free, regardless of what is written to the database file.
     FixedFree(u64),
-    /// The volume has this size, and only the store's file is on it.
+    /// The volume has this size, and holds only the database file.
     Size(u64),
 }
 
@@ -67,7 +67,7 @@ struct State {
     /// See [`SimDisk::set_hidden_usage`].
     hidden_usage: u64,
     lacks_holes: bool,
-    /// Reads, writes and syncs of the store's file.
+    /// The number of reads, writes and syncs of the database file.
     store_operations: u64,
     read_only: bool,
     /// If a sync failure is scheduled, the number of syncs that succeed before it.
@@ -122,7 +122,7 @@ impl SimDisk {
         self.state().capacity = bytes;
     }
 
-    /// Sets the free space that is reported to the store. `None` means unlimited.
+    /// Sets the free space that is reported for the database file's volume. `None` means unlimited.
     pub fn set_store_free_bytes(&self, bytes: Option<u64>) {
         self.state().store_volume = bytes.map_or(StoreVolume::Unlimited, StoreVolume::FixedFree);
     }
@@ -185,7 +185,7 @@ impl SimDisk {
     /// The contents of a file.
     ///
     /// # Errors
-    /// The file is not there.
+    /// The file does not exist.
     pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let mut state = self.state();
         let id = state.tree.find_file(path)?;
@@ -195,7 +195,7 @@ impl SimDisk {
     /// Creates or overwrites a file durably, regardless of locks and open handles.
     ///
     /// # Errors
-    /// The directory is not there.
+    /// The parent directory does not exist.
     pub fn put(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.state();
         let id = match state.tree.find_file(path) {
@@ -239,7 +239,8 @@ impl State {
         Ok(())
     }
 
-    /// Finishes an operation. If the crash hits this operation, the caller gets an error whatever the outcome was.
+    /// Finishes an operation. If the scheduled crash interrupts this operation, the caller receives an error even if
+    /// the operation took effect.
     fn end(&mut self) -> io::Result<()> {
         self.crashed = self.crash_is_now();
         self.check_alive(self.boot)
@@ -249,7 +250,7 @@ impl State {
         self.crash_at.is_some_and(|at| self.operations > at)
     }
 
-    /// Whether file `id` can grow to `end` bytes.
+    /// Fails with `ENOSPC` unless file `id` can grow to `end` bytes.
     fn check_space(&mut self, id: Id, end: u64, is_store: bool) -> io::Result<()> {
         let grown = end.saturating_sub(self.tree.file(id).reserved);
         let capacity = self.capacity.or(self.log_capacity.filter(|_| !is_store));
@@ -355,7 +356,7 @@ impl SimFile {
         self
     }
 
-    /// Bytes that the file takes on the disk.
+    /// Returns the disk space allocated to the file, in bytes.
     pub(crate) fn allocated_bytes(&self) -> io::Result<u64> {
         self.with(|file| file.blocks.len() as u64 * BLOCK_BYTES)
     }

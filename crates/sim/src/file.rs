@@ -15,8 +15,10 @@ pub(crate) const fn blocks_of(offset: u64, length: usize) -> Range<u64> {
     offset / BLOCK_BYTES..(offset + length as u64).div_ceil(BLOCK_BYTES)
 }
 
-/// Invariant: the durable contents are `bytes` with the sectors in `unsynced` and `lost` restored, truncated or
-/// extended to `durable_len`.
+/// The contents of one file.
+///
+/// Invariant: the durable contents can be derived from `bytes` by restoring the sectors saved in `unsynced` and `lost`,
+/// and then truncating or extending the result to `durable_len`.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {
     pub(crate) bytes: Vec<u8>,
@@ -74,7 +76,8 @@ impl Contents {
         self.lost.append(&mut self.unsynced);
     }
 
-    /// Simulates a power cut. All unsynced sectors are lost, or a random subset of them with `torn`.
+    /// Simulates a power cut. If `torn` is set, a random subset of the unsynced sectors is lost. Otherwise all are
+    /// lost.
     pub(crate) fn power_cut(&mut self, mut torn: Option<&mut Rng>) {
         // Vary the share of surviving sectors, because the extremes find different bugs than 50 % does.
         let percent = torn.as_mut().map_or(0, |rng| rng.pick(&[0, 10, 50, 90, 100]));

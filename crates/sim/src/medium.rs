@@ -1,4 +1,4 @@
-//! The store's file on a simulated disk.
+//! Stores the database file on a simulated disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::{SimDisk, SimFile};
 /// The path of a member's database file.
 const MAIN: &str = "/data/member/snap/db";
 
-/// A store's file on the fake disk.
+/// A database file on the simulated disk.
 #[derive(Debug)]
 pub struct SimMedium {
     disk: SimDisk,

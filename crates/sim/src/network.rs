@@ -51,7 +51,8 @@ impl<S: Clone> Network<S> {
         }
     }
 
-    /// Sends a packet, with `extra_delay` steps of extra delay. Returns the step of its last arrival, or None if it is lost.
+    /// Sends a packet, with `extra_delay` steps of extra delay. Returns the step of its last arrival, or None if it is
+    /// lost.
     pub fn send(
         &mut self,
         packet: Packet<S>,
@@ -112,7 +113,7 @@ impl<S: Clone> Network<S> {
         self.blocked_links.clear();
     }
 
-    /// Replaces the partition by one of a random shape.
+    /// Replaces the current network partition with a new, randomly chosen partition.
     pub fn partition(&mut self, ids: &[u64], rng: &mut Rng) {
         self.blocked_links.clear();
         let one = rng.pick(ids);
@@ -121,7 +122,7 @@ impl<S: Clone> Network<S> {
         for (place, &from) in ids.iter().enumerate() {
             for &to in ids.iter().filter(|to| **to != from) {
                 let is_cut = match shape {
-                    // Two sides.
+                    // The members are split into two groups.
                     0 => side.contains(&from) != side.contains(&to),
                     // One member is isolated.
                     1 => from == one || to == one,

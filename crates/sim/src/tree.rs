@@ -189,7 +189,7 @@ impl Tree {
         })
     }
 
-    /// Space taken by all files that still have a name.
+    /// Returns the space occupied by all files that are still linked in a directory.
     pub(crate) fn reserved_bytes(&self) -> u64 {
         let named = self.nodes.values().filter_map(|node| match node {
             Node::Dir(dir) => Some(dir.names.values()),

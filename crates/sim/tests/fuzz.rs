@@ -16,7 +16,7 @@ use etched_wal::{Entry, SnapshotMark, Wal};
 const FIRST: &str = "/data/wal/0000000000000000-0000000000000000.wal";
 const SECOND: &str = "/data/wal/0000000000000001-0000000000000006.wal";
 
-/// The two segments of a log with a record of each kind.
+/// Returns the two segments of a WAL that contains a record of each kind.
 fn segments() -> [Vec<u8>; 2] {
     let disk = SimDisk::new();
     small_log(&disk);
@@ -27,8 +27,8 @@ fn segments() -> [Vec<u8>; 2] {
     })
 }
 
-/// A WAL that opens once must reopen with the same contents, and must keep a record appended to it. The input's first
-/// byte selects the segment that the rest replaces.
+/// A WAL that opens once must reopen with the same contents, and must preserve a record appended to it. The input's
+/// first byte selects a segment, and the remaining bytes replace that segment's contents.
 #[test]
 fn fuzzed_segments_open_for_good_or_not_at_all() {
     let [first, second] = segments();

@@ -122,8 +122,8 @@ fn random_data(rng: &mut Rng) -> Bytes {
     vec![byte; len as usize].into()
 }
 
-/// Makes one random call. The model gets the records before the call, and marks them durable once the WAL confirms
-/// that.
+/// Makes one random call to the WAL. The records are added to the model before the call, and are marked as durable only
+/// after the call succeeds.
 fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Result<(), ()> {
     let now = model.all();
     if rng.chance(12) && now.state.commit > 0 {
@@ -170,7 +170,7 @@ fn random_step(rng: &mut Rng, wal: &mut Wal<SimDisk>, model: &mut Model) -> Resu
     Ok(())
 }
 
-/// Starts like a server: creates the WAL if there is none, and otherwise opens it at the newest valid mark.
+/// Starts like a server: creates the WAL if there is none, and otherwise opens it at the newest valid snapshot record.
 fn start(disk: &SimDisk, model: &mut Model) -> Result<Wal<SimDisk>, etched_wal::Error> {
     let dir = Path::new(DIR);
     disk.create_parent();
@@ -200,7 +200,7 @@ impl CreateParent for SimDisk {
     }
 }
 
-/// Runs random steps until the crash, or `steps` of them.
+/// Starts the WAL and runs `steps` random steps, stopping early if the disk crashes.
 fn run(rng: &mut Rng, disk: &SimDisk, model: &mut Model, steps: u64) {
     match start(disk, model) {
         Ok(mut wal) => {
@@ -281,7 +281,8 @@ fn one_seed_gives_one_run() {
     assert_eq!(trace(), trace());
 }
 
-/// A killed process may leave its writes only in the page cache. A reader must make them durable before acting on them.
+/// A killed process may leave its writes only in the page cache. The next process must make those writes durable before
+/// acting on them.
 #[test]
 fn what_was_read_of_a_log_outlives_a_power_cut_once_it_is_made_durable() {
     let found = |is_made_durable: bool| {

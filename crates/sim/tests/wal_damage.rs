@@ -43,7 +43,8 @@ fn no_flipped_bit_is_ever_read_as_data() {
                     Ok(contents) if contents == whole => unharmed += 1,
                     Ok(contents) => {
                         // Entries may be lost only from the damage onwards, and only in the last segment. The
-                        // second-to-last write must survive, because the write after it proves that it was synced.
+                        // second-to-last write must survive, because the existence of the last write proves that the
+                        // earlier one was synced.
                         let kept = contents.entries.len();
                         assert_eq!(contents.entries, whole.entries[..kept], "{case}");
                         assert!(kept >= 7 && *path == paths[1], "{case}: {contents:?}");
@@ -90,7 +91,8 @@ fn a_lost_sector_in_front_of_synced_records_is_damage_and_not_a_torn_end() {
     drop(wal);
     let path = segments(&disk)[0].clone();
     let whole = disk.read(&path).unwrap();
-    // First lose a sector in the middle of the record, then everything from its start up to the same point.
+    // Test two cases: a lost sector in the middle of the record, and the loss of everything from the start of the
+    // record to the end of that sector.
     for lost in [512..1024, 80..1024] {
         let mut bytes = whole.clone();
         bytes[lost].fill(0);

@@ -1,4 +1,4 @@
-//! A small log on a simulated disk.
+//! Helpers that build a small WAL on a simulated disk.
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its part")]
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -43,7 +43,7 @@ pub fn segments(disk: &SimDisk) -> Vec<PathBuf> {
     wal.map(|name| Path::new(DIR).join(name)).collect()
 }
 
-/// Writes a log with a record of each kind, in two segments.
+/// Writes a WAL of two segments that contains a record of each kind.
 pub fn small_log(disk: &SimDisk) -> Contents {
     let mut wal = new_log(disk);
     let change = Entry { kind: EntryKind::ConfChange, ..entry(1, b"\x10\0\x18\x05") };

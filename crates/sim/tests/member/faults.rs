@@ -1,18 +1,18 @@
-//! Tests disk faults other than crashes: one failed sync, no space, or no writes at all.
+//! Tests disk faults other than crashes: a single failed sync, a full disk, and a read-only disk.
 //!
-//! The member either stops or keeps running. Its process then restarts on the same system, whose page cache still shows
-//! the data that never reached the disk. The power fails only after that.
+//! After the fault, the member either stops or keeps running. Its process is then restarted without a reboot, so the
+//! page cache still holds data that never reached the disk. A power cut follows only after that restart.
 
 use super::*;
 
 /// The operations that the disk fails.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// The sync that follows this many successful ones.
+    /// One sync fails, after this many successful syncs.
     Sync(u64),
-    /// Writes that use more than this many additional bytes.
+    /// Writes fail once they would use more than this many additional bytes.
     Space(u64),
-    /// All writes.
+    /// All writes fail.
     Writes,
 }
 
@@ -49,7 +49,7 @@ async fn there_is_space(member: &MemberState) {
         member_id: member.member_id,
         alarm: alarm as i32,
     };
-    // The disk may crash first.
+    // Ignore errors, because the disk may crash before the request completes.
     let _ = member.propose(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
 }
 

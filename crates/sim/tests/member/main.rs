@@ -67,7 +67,7 @@ fn start_after(
 /// The writes that the member has acknowledged.
 #[derive(Debug, Default)]
 struct Acknowledged {
-    /// By revision: key and value.
+    /// The key and value of each put, by revision.
     puts: BTreeMap<i64, (String, String)>,
     compacted: i64,
     roles: Vec<String>,
@@ -75,7 +75,7 @@ struct Acknowledged {
     role_names: u64,
 }
 
-/// Puts, compacts and defragments until the disk crashes or enough is done.
+/// Runs puts, compactions and defragmentations until the disk crashes or a fixed number of requests is reached.
 async fn write(
     member: Arc<MemberState>,
     end: watch::Receiver<bool>,
@@ -240,7 +240,7 @@ fn restart_cleanly(disk: &SimDisk, booted: MemberParts<SimDisk>, case: &str) {
     disk.restart(Loss::Process);
 }
 
-/// etcd issue 14370.
+/// A regression test for etcd issue 14370.
 #[test]
 fn a_crash_at_any_step_loses_no_acknowledged_write() {
     for seed in 0..etched_fuzz::gate_or_all(15, 60) {
@@ -425,7 +425,7 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
         let deleted = propose(&member, RequestKind::DeleteRange, &delete).await;
         assert_eq!(deleted, Some(last + 1), "what makes room passes");
-        // The put was cancelled, which the member notices at the next event.
+        // The put was cancelled. The member notices the cancellation when it handles the next event.
         set_alarm(&member, AlarmAction::Deactivate).await;
         let flusher = flusher.expect("nobody took it");
         let flusher = std::thread::spawn(move || flusher.run());
@@ -445,8 +445,9 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
 #[test]
 fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_lives() {
     let disk = SimDisk::new();
-    // Avoid writes to the database file, which would also hit the full disk. A timed commit on a slow machine is not a
-    // checkpoint. A checkpoint would free space, and so remove the reason for the alarm.
+    // Avoid writes to the database file, which would also fail on the full disk. A slow machine may still trigger a
+    // timed commit, but that commit is not a checkpoint. A checkpoint would free space, and so remove the reason for
+    // the alarm.
     let config = Config { commit_bytes: usize::MAX, checkpoint_log_bytes: u64::MAX, ..config() };
     let booted = start_as(&disk, config).expect("a fresh member");
     with_member(booted, async |member, _| {
@@ -498,7 +499,7 @@ fn a_lost_store_is_made_again_only_of_a_log_that_has_all_of_it() {
     disk.remove(Path::new(MAIN)).expect("it was there");
     let booted = start(&disk).expect("the log has everything");
     assert_eq!(booted.state.reader.current_revision(), 2);
-    // A clean shutdown records the store's position in the WAL.
+    // A clean shutdown writes a WAL record of the index that the database has reached.
     with_member(booted, async |member, _| put(&member).await);
     disk.restart(Loss::Process);
     disk.remove(Path::new(MAIN)).expect("it was there");

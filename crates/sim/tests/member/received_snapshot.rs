@@ -30,7 +30,7 @@ use crate::{change_member, roles, set_alarm, start_after, start_as};
 const DIRECTORY: &str = "/data/member/snap";
 const LOG: &str = "/data/member/wal";
 
-/// What a member holds.
+/// The state of a member, for comparisons.
 #[derive(Debug, Clone, PartialEq)]
 struct State {
     hash: u32,
@@ -63,7 +63,7 @@ async fn put(member: &MemberState, number: u32) {
     propose(member, RequestKind::Put, &put).await.expect("a working disk");
 }
 
-/// Writes something to every table of the store.
+/// Writes something to every table of the database.
 async fn fill(member: &MemberState) {
     for (id, ttl) in [(7, 600), (8, 700)] {
         let grant = pb::LeaseGrantRequest { id, ttl }.encode_to_vec();
@@ -81,7 +81,7 @@ async fn fill(member: &MemberState) {
     set_alarm(member, AlarmAction::Activate).await;
 }
 
-/// Starts a member on `disk`, puts `numbers`, and stops it cleanly.
+/// Starts a member on `disk`, puts one key for each of `numbers`, calls `look`, and stops the member cleanly.
 fn live<T>(
     disk: &SimDisk,
     numbers: std::ops::Range<u32>,
@@ -106,7 +106,7 @@ struct Sent {
     state: State,
 }
 
-/// The contents of a snapshot, either as rows or as an etcd database file.
+/// The contents of a snapshot, either in etched's row format or as an etcd database file.
 #[derive(Clone)]
 pub(crate) struct Body {
     are_rows: bool,
@@ -118,7 +118,7 @@ async fn snapshot(member: &MemberState) -> (SnapshotMark, [Body; 2]) {
     sent(&member.store.view())
 }
 
-/// Returns a snapshot's mark, and its contents in both formats.
+/// Returns a snapshot's mark (its index, term and membership), and the snapshot's contents in both formats.
 pub(crate) fn sent(view: &View) -> (SnapshotMark, [Body; 2]) {
     let mut bytes = Vec::new();
     let at = view.applied();
@@ -139,7 +139,7 @@ pub(crate) fn sent(view: &View) -> (SnapshotMark, [Body; 2]) {
     (mark, [body(false, bytes), body(true, rows)])
 }
 
-/// Returns a lagging member, and the snapshots that bring it up to date.
+/// Returns the disk and state of a lagging member, and a snapshot in each format that brings the member up to date.
 fn laggard() -> (SimDisk, State, [Sent; 2]) {
     let ahead = SimDisk::new();
     live(&ahead, 0..60, async |_| ());
@@ -163,7 +163,7 @@ fn incoming(Body { are_rows, bytes }: &Body) -> IncomingSnapshot {
     IncomingSnapshot { are_rows: *are_rows, chunks: pieces }
 }
 
-/// Builds a store from an incoming snapshot.
+/// Builds a database from an incoming snapshot.
 pub(crate) fn take(
     disk: &SimDisk,
     announced: &ReceivedSnapshots,
@@ -211,12 +211,13 @@ const fn stands(index: u64) -> SnapshotMark {
     SnapshotMark { index, term: 1, conf_state: None }
 }
 
-/// Returns a copy of the database whose meta rows claim the position `mark`.
+/// Returns a copy of the database in which the `meta` bucket holds the index and term of `mark`.
 fn said_at(database: &Body, mark: &SnapshotMark) -> Body {
     let mut bytes = database.bytes.to_vec();
     for (name, number) in [("consistent_index", mark.index), ("term", mark.term)] {
         let value = number.to_be_bytes();
-        // A value follows its key. Longer keys with the same suffix have no eight-byte value.
+        // In the file, each value directly follows its key. Longer keys that end with the same name are skipped,
+        // because no eight-byte number follows them.
         let ends = bytes.windows(name.len()).enumerate();
         let ends = ends.filter(|(_, found)| *found == name.as_bytes());
         let ends: Vec<usize> = ends.map(|(start, _)| start + name.len()).collect();
@@ -277,7 +278,7 @@ fn crash_at_each_step(behind: &SimDisk, old: &State, sent: &Sent) {
     }
 }
 
-/// The next process still sees the data of a failed sync, but a power cut loses them.
+/// After a failed sync, the next process still reads the unsynced data from the page cache, but a power cut loses it.
 #[test]
 fn a_failed_sync_while_a_snapshot_is_received_leaves_the_old_state_or_the_new_one() {
     let (behind, old, sent) = laggard();
@@ -329,7 +330,8 @@ fn a_received_store_that_somebody_has_changed_meanwhile_is_read_as_any_other() {
     assert_eq!(booted.state.reader.current_revision(), main);
 }
 
-/// If such a database were accepted, the WAL would contain the snapshot's mark, and every later start would fail on it.
+/// If an unusable database were accepted, the WAL would record the snapshot, and every later start would fail while
+/// installing it.
 #[test]
 fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() {
     let disk = SimDisk::new();
@@ -361,7 +363,7 @@ fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() 
     }
 }
 
-/// An etcd that becomes leader again before replaying its WAL sends an outdated database: etcd issue 20426.
+/// An etcd member that becomes leader again before replaying its WAL sends an outdated database (etcd issue 20426).
 #[test]
 fn a_received_database_that_stands_elsewhere_than_its_message_is_refused_until_one_fits() {
     let (disk, old, [database, rows]) = laggard();

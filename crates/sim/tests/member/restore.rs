@@ -1,4 +1,4 @@
-//! Tests restoring from snapshots that no member could start from, and crashing at every step of a restore.
+//! Tests restores from snapshots that no member could start from, and tests a crash at every step of a restore.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,8 @@ use prost::Message;
 use crate::start_with_log;
 use crate::two_logs::copy;
 
-/// A snapshot from a real etcd 3.7.1. `HASH` holds the HashKV and the revision that it reported, compacted at 6.
+/// A snapshot from a real etcd 3.7.1. `HASH` holds the HashKV result, the revision and the compact revision that etcd
+/// reported.
 const SNAPSHOT: &[u8] = include_bytes!("../../../bolt/tests/fixtures/etcd-3.7.1.snapshot");
 const HASH: (u32, i64, i64) = (1_178_598_391, 14, 6);
 
@@ -82,7 +83,8 @@ fn crash_case(wal_dir: Option<&str>, crash_at: u64, loss: Loss) -> bool {
         assert_eq!(there, [""; 0], "{case}");
     }
     if let Err(error) = restore_on(&disk, &plan(wal_dir), SNAPSHOT) {
-        // An external WAL directory is renamed just before the rest, and a restore must not remove it unasked.
+        // A WAL directory outside the data directory is renamed into place just before the restore completes, so a
+        // crash can leave it behind. A later restore must not remove it automatically.
         let dir = wal_dir.unwrap_or_else(|| panic!("{case}, again: {error}"));
         assert!(matches!(error, RestoreError::Wal(etched_wal::Error::Exists { .. })), "{case}");
         disk.remove_dir(Path::new(dir)).expect("a working disk");
@@ -109,7 +111,7 @@ fn a_crash_at_any_step_of_a_restore_leaves_all_of_it_or_what_the_next_one_replac
     }
 }
 
-/// The next process still sees the data of a failed sync, but a power cut loses them.
+/// After a failed sync, the next process still reads the unsynced data from the page cache, but a power cut loses it.
 #[test]
 fn a_failed_sync_takes_nothing_away_from_a_complete_restore_or_from_the_next_one() {
     for syncs in 0.. {

@@ -1,4 +1,5 @@
-//! Tests taking over an etcd directory on a disk that loses every unsynced byte, and directories that must be rejected.
+//! Tests converting an etcd data directory on a disk that loses every unsynced byte. Also tests directories that must
+//! be rejected.
 
 use std::io;
 use std::path::Path;
@@ -25,7 +26,7 @@ use crate::{MAIN, start_as};
 
 const KEPT: &str = "/data/member/snap/db.etcd-3.7";
 const LOG: &str = "/data/member/wal";
-/// The number of synced bytes in the last WAL segment, which covers only its header.
+/// The number of synced bytes in the last WAL segment. These bytes cover only the segment's header.
 const SYNCED: usize = 512;
 
 /// A directory as a killed etcd leaves it: a database, and a WAL with later entries.
@@ -35,7 +36,7 @@ struct Etcds {
     state: State,
 }
 
-/// Hash, revision and keys of a store.
+/// The hash, revision and key count of a database.
 type State = (u32, i64, usize);
 
 fn state(member: &MemberState) -> State {
@@ -50,7 +51,7 @@ async fn put(member: &MemberState, number: u32) {
     propose(member, RequestKind::Put, &put).await.expect("a working disk");
 }
 
-/// Returns the store's contents as an etcd database.
+/// Returns the member's data as an etcd database file.
 fn database_of(member: &MemberState) -> Vec<u8> {
     let mut bytes = Vec::new();
     let written = etched_datadir::snapshot::write(&member.store.view(), |part| {
@@ -64,7 +65,7 @@ fn database_of(member: &MemberState) -> Vec<u8> {
 impl Etcds {
     fn new() -> Self {
         let disk = SimDisk::new();
-        // Write enough for the WAL to get a snapshot mark and lose its first segment.
+        // Write enough that the WAL records a snapshot and its first segment is deleted.
         with_member(start_as(&disk, config()).expect("a fresh member"), async |member, _| {
             for number in 0..120 {
                 put(&member, number).await;
@@ -111,8 +112,8 @@ impl Etcds {
         disk
     }
 
-    /// Returns the directory with each pair's first string replaced in the database by the second, which has the same
-    /// length.
+    /// Returns the directory with an edited database. For each `(from, to)` pair, every occurrence of `from` is
+    /// replaced with `to`, which must have the same length.
     fn edited(&self, edits: &[(&str, &str)]) -> SimDisk {
         let mut database = self.database.clone();
         for (from, to) in edits {
@@ -132,7 +133,7 @@ impl Etcds {
         disk
     }
 
-    /// Returns the directory with a WAL that holds `entries` after index 0, all committed.
+    /// Returns the directory with a new WAL that holds `entries`, which start at index 1 and are all committed.
     fn with_log(&self, entries: &[Entry]) -> SimDisk {
         let disk = self.lay();
         disk.remove_dir(Path::new(LOG)).expect("a working disk");
@@ -275,7 +276,7 @@ fn a_power_cut_after_a_take_over_leaves_no_store_that_is_ahead_of_its_log() {
     }
 }
 
-/// The next process still sees the data of a failed sync, but a power cut loses them.
+/// After a failed sync, the next process still reads the unsynced data from the page cache, but a power cut loses it.
 #[test]
 fn a_failed_sync_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
     let etcds = Etcds::new();
@@ -421,7 +422,7 @@ fn a_directory_with_a_log_in_each_of_two_places_is_refused() {
     assert_eq!(state(&elsewhere().expect("a whole directory").state), etcds.state);
 }
 
-/// Rewrites the WAL from its latest mark, after `change` has edited its hard state and entries.
+/// Rewrites the WAL, starting at its latest snapshot record. `change` can first edit the hard state and the entries.
 fn rewrite(disk: &SimDisk, change: impl FnOnce(&mut HardState, &mut Vec<Entry>)) {
     let dir = Path::new(LOG);
     let marks = etched_wal::valid_snapshots(disk, dir).expect("a log");
@@ -436,7 +437,7 @@ fn rewrite(disk: &SimDisk, change: impl FnOnce(&mut HardState, &mut Vec<Entry>))
     wal.close().expect("a log");
 }
 
-/// One more entry at the end.
+/// Appends an entry with the next index to `entries`.
 fn push(entries: &mut Vec<Entry>, kind: EntryKind, data: Bytes) {
     let last = entries.last().expect("an entry");
     entries.push(Entry { term: last.term, index: last.index + 1, kind, data });
@@ -456,7 +457,7 @@ fn conf_change(kind: ConfChangeKind, node_id: u64, context: &str) -> Bytes {
 }
 
 const OWN: u64 = 0x8e9e_05c5_2164_694d;
-/// A second member with the same URL as the only member, which every server rejects.
+/// A new member with the same peer URL as the existing member. Every server refuses to add it.
 const DOUBLE: &str = r#"{"id":2748,"peerURLs":["http://localhost:2380"],"name":""}"#;
 
 #[test]
@@ -612,7 +613,8 @@ fn a_single_member_of_a_newer_cluster_is_taken_over_with_the_version_of_this_ser
 
 #[test]
 fn a_directory_from_before_3_4_is_refused() {
-    // Neither row exists before 3.5, and the version of this cluster is not 3.4.
+    // Hide the `storageVersion` and `term` keys, which etcd does not write before 3.5. The cluster version is not 3.4
+    // either, so the database appears to be older than 3.4.
     let rows = [("storageVersion", "storageVersioN"), ("term\0", "tern\0")];
     refused(&Etcds::new().edited(&rows), "it was written by an etcd older than 3.4");
 }

@@ -1,4 +1,4 @@
-//! Tests a WAL in the data directory alongside the one that `--wal-dir` names.
+//! Tests a member that has two WALs: one in the data directory, and one in the directory specified by `--wal-dir`.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Crash tests of a member in a cluster, whose log has its own thread.
+//! Crash tests for a member of a multi-member cluster. Such a member writes its WAL on a separate thread.
 //!
 //! The other member is a learner that never starts. So the state after a crash depends only on this member's disk, and
 //! each start waits for an election.

@@ -30,11 +30,11 @@ pub(crate) struct Outcome {
     pub(crate) renewals: u64,
     /// Leases that were revoked because they expired.
     pub(crate) expired: u64,
-    /// Events that watches got.
+    /// Events delivered to watches.
     pub(crate) events: u64,
     /// Progress notifications.
     pub(crate) progress: u64,
-    /// Watches that a compaction ended.
+    /// Watches that were canceled by a compaction.
     pub(crate) canceled: u64,
     pub(crate) compactions: u64,
     /// Crashes of all kinds.
@@ -50,14 +50,14 @@ pub(crate) struct Outcome {
     pub(crate) lost_messages: u64,
     /// Snapshots whose data were ahead of the index in their raft message.
     pub(crate) snapshots_ahead: u64,
-    /// Snapshots that replaced the store of a member.
+    /// Snapshots that replaced a member's database.
     pub(crate) snapshots: u64,
     pub(crate) defragmentations: u64,
-    /// Damaged stores that were replaced.
+    /// Damaged databases that were replaced.
     pub(crate) repairs: u64,
     /// Membership changes.
     pub(crate) changes: u64,
-    /// Disks that got slow, hung or were full.
+    /// Injected faults that made a disk slow, hung or full.
     pub(crate) disk_faults: u64,
     /// Requests that had to complete within a time limit.
     pub(crate) timed: u64,
@@ -95,18 +95,18 @@ impl Outcome {
     }
 }
 
-/// The models, and the results of the first member to reach each index.
+/// The models, and the reference results. For each index, the first member to reach it provides the reference.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     effects: BTreeMap<u64, u64>,
     states: BTreeMap<u64, u64>,
-    /// The leader of each term: its id and its start number.
+    /// The leader of each term: its member id, and how many times its machine had started a member.
     leaders: BTreeMap<u64, (u64, u64)>,
     hashes: BTreeMap<(i64, i64), u32>,
     /// The events of each revision.
     history: BTreeMap<i64, Vec<Event>>,
     pub(crate) compacted: i64,
-    /// All entries whose clients got a response are at or below this index.
+    /// An upper bound on the indexes of all entries whose clients have received a response.
     pub(crate) acknowledged: u64,
     /// The highest revision that a client has seen.
     pub(crate) seen: i64,
@@ -116,9 +116,10 @@ pub(crate) struct Checks {
     /// The requests that were forwarded without a term. The simulated network may duplicate them, unlike the real
     /// transport.
     pub(crate) unbound: BTreeSet<u64>,
-    /// Whether whole states are compared at every eighth index. That takes too long with much data.
+    /// Whether the members' complete states are compared at every eighth index. Tests with a lot of data disable this,
+    /// because it takes too long.
     pub(crate) compares_states: bool,
-    /// Shorter TTLs are raised to this one.
+    /// The minimum lease TTL. Shorter TTLs are raised to this value.
     pub(crate) min_ttl: i64,
     pub(crate) outcome: Outcome,
 }
@@ -265,14 +266,15 @@ impl Checks {
         self.outcome.responses += 1;
     }
 
-    /// Checks that a read served at `revision` is not stale. It started after a client had seen `must_see`.
+    /// Checks that a read served at `revision` is not stale. `must_see` is the highest revision that any client had
+    /// seen when the read started.
     pub(crate) fn read(&mut self, id: u64, must_see: i64, revision: i64) {
         assert!(revision >= must_see, "a read is stale: member {id}, {revision} after {must_see}");
         self.seen = self.seen.max(revision);
         self.outcome.reads += 1;
     }
 
-    /// The events of some keys at the revisions `from..=upto`.
+    /// Returns the events at the revisions `from..=upto` whose keys satisfy `has`.
     pub(crate) fn events(&self, from: i64, upto: i64, has: impl Fn(&Bytes) -> bool) -> Vec<Event> {
         if from > upto {
             return Vec::new();

@@ -1,4 +1,5 @@
-//! Single requests of clients. Each one is a task on the network thread of its member, and ends with that member.
+//! Individual client requests. Each request runs as a task on a member's network thread, and is cancelled when that
+//! member stops.
 
 use std::sync::Arc;
 

@@ -22,7 +22,8 @@ use crate::{progress, repair, requests, state};
 
 /// Maximum number of members, including those that have left.
 const HOSTS_MAX: usize = 6;
-/// How many election timeouts a healed cluster may take to recover, in addition to the TTLs of its leases.
+/// How many election timeouts the cluster may take to recover after all faults are healed, in addition to the time that
+/// its leases need to expire.
 const CALM_ELECTIONS: u32 = 60;
 /// How many steps a removed member may keep running after another member learns of the removal.
 const LIVES_ON: u64 = 40;
@@ -140,7 +141,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    /// Delivers what arrives up to step `upto`. Returns whether there was anything.
+    /// Delivers the messages that arrive up to step `upto`. Returns whether any message was delivered.
     fn deliver(&mut self, upto: u64) -> bool {
         let step = self.world.step;
         let mut any = false;
@@ -168,7 +169,7 @@ impl<'r> Cluster<'r> {
         any
     }
 
-    /// Runs until `is_done`, but for no longer than `limit`.
+    /// Runs the cluster until `is_done` returns true. Panics if that takes longer than `limit`.
     pub(crate) fn run_until(
         &mut self,
         limit: Duration,
@@ -182,7 +183,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    /// Stops a removed member soon after a voter that it can reach has learnt of the removal.
+    /// Stops each removed member shortly after a voter that is connected to it has applied the removal.
     fn end_removed(&mut self) {
         let step = self.world.step;
         for at in 0..self.hosts.len() {
@@ -277,7 +278,7 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    /// Starts a watch, or resumes one on another member.
+    /// Starts a new watch, or resumes an existing watch, on the machine at index `at`.
     fn watch(&mut self, at: usize, rng: &mut Rng) {
         let place = rng.below(WATCHES_MAX);
         if place >= self.watches.len() {
@@ -375,7 +376,8 @@ impl<'r> Cluster<'r> {
         leaders.max_by_key(|up| up.member.node().term())
     }
 
-    /// Whether all members have applied all entries, and every lease that had expired by `repaired` has been revoked.
+    /// Returns whether all members have applied all entries, and every lease that had expired by the time `repaired`
+    /// has been revoked.
     fn is_well(&self, repaired: Duration) -> bool {
         let Some(leader) = self.leader().map(|up| &up.member) else { return false };
         let index = leader.applied();
@@ -484,7 +486,7 @@ fn catch_up(up: &mut Running, budget: &Budget) -> Result<bool, Failed> {
     Ok(round.worked)
 }
 
-/// An action that concerns one running member.
+/// Performs an action on one running member.
 fn act_on(up: &mut Running, kind: Kind, rng: &mut Rng, world: &mut World) -> Result<(), Failed> {
     match kind {
         Kind::Propose => {

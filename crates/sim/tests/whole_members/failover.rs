@@ -19,8 +19,8 @@ use crate::progress::{has_ended, spawn};
 pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
     let world = &cluster.world;
     let config = &cluster.world.config;
-    // Each election needs the report of the leader's exit, a pre-vote, a vote and the first entry. The request itself
-    // follows.
+    // Each election needs time for the notification of the leader's exit, a pre-vote, a vote and the new leader's first
+    // entry. The client's request then needs additional time.
     let election = 4 * world.round_trip() + 3 * world.step_time();
     let bound = election * kills as u32 + 4 * world.round_trip() + config.heartbeat_interval;
     let limit = 2 * config.request_timeout();

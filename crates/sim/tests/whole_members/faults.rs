@@ -171,7 +171,8 @@ fn a_follower_gets_a_snapshot_while_the_flusher_of_its_leader_is_behind() {
     survives(LOOPBACK, Fault::FollowerReturns);
 }
 
-/// `ETCHED_VOLUME_SEEDS` gives the number of seeds for a longer run. Odd seeds have three members, and take much longer.
+/// `ETCHED_VOLUME_SEEDS` gives the number of seeds for a longer run. Odd seeds have three members, and take much
+/// longer.
 #[test]
 fn members_on_small_volumes_outlast_a_random_life() {
     let seeds = std::env::var("ETCHED_VOLUME_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());

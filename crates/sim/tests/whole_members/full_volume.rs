@@ -1,6 +1,6 @@
-//! Checks that a store recovers from a full volume. The volume fills up with the keys of one lease, the lease ends, and
-//! the operator compacts and disarms the alarm. Writes must then work again. [`live`] does the same with random data
-//! and faults.
+//! Checks that a database recovers from a full volume. The volume fills up with the keys of one lease, the lease ends,
+//! and the operator compacts the history and disarms the alarm. Writes must then work again. [`live`] does the same
+//! with random data and faults.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use crate::progress::{disarm, has_ended, spawn};
 
 const VOLUME_BYTES: u64 = 14 << 20;
 const LEASE: i64 = 300;
-/// Longer than it takes to fill the volume.
+/// The lease TTL, which is longer than the time needed to fill the volume.
 const TTL: Duration = Duration::from_secs(30);
-/// Keys are long, so that the tombstones take a large fraction of the space that the records take.
+/// Keys are long, so that a tombstone needs a large fraction of the space of the record that it deletes.
 const KEY_BYTES: usize = 1000;
 const VALUE_BYTES: usize = 2800;
 const KEYS_PER_TXN: usize = 50;
@@ -157,8 +157,8 @@ where
     cluster.run_until(10 * TTL, what, |_| has_ended(&mut client));
 }
 
-/// Puts keys until a put is rejected. Their first byte cycles through three groups: 0 is kept, 1 has the lease, and 2
-/// gets deleted.
+/// Puts keys until a put is rejected. The first byte of each key assigns it to one of three groups: keys in group 0 are
+/// never deleted, keys in group 1 are attached to the lease, and keys in group 2 are deleted later.
 async fn fill_at_random(member: Arc<MemberState>, id: i64, seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let mut groups = [0, 1, 2, 1, 2].into_iter().cycle();
@@ -192,7 +192,7 @@ async fn fill_at_random(member: Arc<MemberState>, id: i64, seed: u64) -> Result<
     }
 }
 
-/// Deletes the keys of group 2 in several batches. `keys` is the number of keys that the store had.
+/// Deletes the keys of group 2 in several batches. First checks that the member still has `keys` keys.
 async fn free(member: Arc<MemberState>, keys: usize) -> Result<(), String> {
     let failed = |error| format!("a request fails on a full volume: {error:?}");
     member.wait_for_raft_thread().await.map_err(failed)?;

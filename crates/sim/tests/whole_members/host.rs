@@ -1,7 +1,8 @@
 //! One simulated machine: two disks, and the scheduler of the member that runs on it.
 //!
-//! A member's thread runs when it has work and is not waiting for a disk. The WAL thread and the flusher wait before
-//! their turn, so their results are delayed. Every other thread waits after a turn in which it used a disk.
+//! The scheduler runs the member's threads one at a time, and each such run is called a turn. A thread gets a turn when
+//! it has work and is not waiting for a disk. The WAL thread and the flusher wait out the disk delay before their turn,
+//! so their results are delayed. Every other thread waits after a turn in which it used a disk.
 
 use std::future::Future as _;
 use std::path::Path;
@@ -59,12 +60,12 @@ pub(crate) fn cluster_member(id: u64, is_learner: bool) -> ClusterMember {
     }
 }
 
-/// The member with this peer URL.
+/// Returns the id of the member with this peer URL.
 pub(crate) fn member_id(url: &str) -> u64 {
     url.strip_prefix(URL_PREFIX).and_then(|id| id.parse().ok()).expect("the URL of a member")
 }
 
-/// How long the disks of a machine take for the work of one turn.
+/// The time that a machine's disks need to complete the I/O of one turn.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Delays {
     pub(crate) log: Duration,
@@ -83,7 +84,7 @@ pub(crate) struct Host {
     pub(crate) up: Option<Running>,
     pub(crate) lives: u64,
     pub(crate) sleeps_until: u64,
-    /// The step at which the member stops permanently, because another member knows of its removal.
+    /// The step at which the member stops permanently, which is set once another member has applied its removal.
     pub(crate) leaves_at: u64,
     /// The step of the machine's last crash, if it is still refusing connections.
     pub(crate) refuses_from: u64,
@@ -95,12 +96,13 @@ pub(crate) struct Running {
     pub(crate) tasks: LocalSet,
     tasks_woken: Arc<Woken>,
     pub(crate) member: Member,
-    /// The number of this start, counted per machine.
+    /// The number of times that this machine has started a member, including this run.
     life: u64,
-    /// For each of [`THREADS`]: the disk that it waits for, and since when.
+    /// For each thread in [`THREADS`]: the disk that the thread is waiting for, and when the wait began.
     waits: [Option<(Wait, Duration)>; THREADS.len()],
     pub(crate) outbox: Outbox,
-    /// Snapshots in flight: the step at which the transport reports the result, the recipient, and whether they arrive.
+    /// Snapshots in flight. Each tuple holds the step at which the transport reports the result, the recipient, and
+    /// whether the snapshot arrives.
     pub(crate) snapshots_sent: Vec<(u64, u64, bool)>,
     _stop: watch::Sender<bool>,
 }
@@ -238,7 +240,8 @@ impl Host {
             let mark = announced_mark(&message).expect("it comes with a snapshot");
             match snapshots::take(&self.disk, member.internals().received, &mark, &body) {
                 Ok(()) => {}
-                // The leader sends another snapshot in this case, and also if the disk is too full for this one.
+                // A snapshot that is ahead of its message is rejected, as is a snapshot that does not fit on the disk.
+                // In both cases, the leader sends another snapshot.
                 Err(error) if body.index > mark.index && error.to_string().contains(IS_AHEAD) => {
                     return;
                 }
@@ -266,7 +269,7 @@ impl Host {
         })
     }
 
-    /// The member restarts on a received snapshot, in the same process.
+    /// Restarts the member within the same process, to install a received snapshot.
     fn restart_on_snapshot(&mut self, world: &mut World) -> Result<(), Failed> {
         let Running { tasks, member, .. } = self.up.take().expect("it runs");
         let received = member.state.peers.take_received_snapshots();

@@ -1,4 +1,4 @@
-//! What members send to each other: raft messages, snapshots, and HTTP requests for renewals.
+//! The traffic between members: raft messages, snapshots, and HTTP requests that forward lease renewals.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,10 +23,10 @@ use crate::host::{Failed, Running, member_id};
 use crate::snapshots::Body;
 use crate::world::World;
 
-/// The size of the largest message that passes a narrow link, which drops larger ones.
+/// The maximum message size on a narrow link, which is a faulty link that drops all larger messages.
 pub(crate) const NARROW_BYTES: usize = 1400;
 
-/// What a member has sent in its last turns.
+/// The messages that a member has sent, but that have not yet been passed to the simulated network.
 #[derive(Clone, Default)]
 pub(crate) struct Outbox(Arc<Mutex<Vec<Sent>>>);
 
@@ -98,7 +98,8 @@ impl PeerHttp for Link {
 }
 
 impl Running {
-    /// Puts what this member has sent into the network. Returns its HTTP requests and responses.
+    /// Passes this member's outgoing messages to the network. Returns the member's outgoing HTTP requests and
+    /// responses.
     pub(crate) fn send_all(&mut self, world: &mut World) -> Result<Vec<Call>, Failed> {
         let (sent, mut calls) = (std::mem::take(&mut *self.outbox.0.lock()), Vec::new());
         for sent in sent {
@@ -149,7 +150,8 @@ impl Running {
         let to = message.to();
         let mut rng = world.rng(message.from());
         let index = announced_mark(&message).expect("the message of a snapshot").index;
-        // After being killed, an etcd leader may announce a lower index than its database has.
+        // After a kill and restart, an etcd leader may announce a snapshot index that is lower than its database's
+        // index.
         let is_ahead = world.network.faults.loss > 0 && index > 1 && rng.chance(25);
         if is_ahead && let Some(at) = message.snapshot.as_mut().and_then(|of| of.metadata.as_mut())
         {

@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! seed ──> actions ──> Cluster: Host (SteppedMember) ──messages──> Network ──> Host
-//!             ^                    └──> Checks: equal members, watches, leases, reads; then progress
-//!             └── fewer of them, as long as the same check fails: shrink
+//!             ^                    └──> Checks: member states, watches, leases, reads; then progress
+//!             └── shrink: removes actions for as long as the same check fails
 //! ```
 //! Each entry must have the same effects on all members. At every eighth index, and at the end, the members' whole
 //! states must be equal. `cargo xtask bugs` shows which bugs this simulation finds.
@@ -57,7 +57,8 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Returns the seeds from 1 to `fixed`, unless the environment variables described at the next test select others.
+/// Returns the seeds from 1 to `fixed`, unless `ETCHED_SEED`, `ETCHED_SIM_SECONDS` or `ETCHED_SIM_SEEDS` selects
+/// different seeds. The test below documents these variables.
 fn seeds(fixed: u64) -> impl Iterator<Item = u64> {
     let began = Instant::now();
     let seconds = number("ETCHED_SIM_SECONDS");

@@ -1,4 +1,4 @@
-//! Seeded tests of small clusters that lose members. The general plan rarely reaches these cases.
+//! Seeded tests of small clusters that lose members. The random actions from `plan` rarely reach these cases.
 //!
 //! Removals overlap, messages get lost, and members crash just as a change is applied. The cluster must work
 //! afterwards. Finally all members but one are lost, and the survivor is forced to continue alone.
@@ -86,7 +86,8 @@ fn settle(cluster: &mut Cluster<'_>) {
     cluster.calm();
 }
 
-/// Makes each member request the removal of voters that it knows. It may not know yet that other voters have left.
+/// Makes random members request the removal of voters from their own view of the cluster. That view may be outdated,
+/// and still include voters that have already left.
 fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     let weather = &mut cluster.world.network.faults;
     weather.loss = rng.pick(&[0, 20, 40]);
@@ -132,7 +133,7 @@ fn remove_voters(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     }
 }
 
-/// Forces one member to continue alone, and checks that it has the last write.
+/// Restarts one member with `--force-new-cluster`, and checks that the member still has the last write.
 fn force_one(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     let leader = &cluster.leader().expect("the cluster works").member.state;
     let members = leader.members();

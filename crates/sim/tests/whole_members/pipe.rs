@@ -41,12 +41,12 @@ struct Lane {
 
 struct State {
     route: Route,
-    /// Indexed by the side that reads.
+    /// The two directions, indexed by the receiving end (`CLIENT` or `SERVER`).
     lanes: [Lane; 2],
     is_reset: bool,
 }
 
-/// A connection, as the network sees it.
+/// A handle to a connection, through which a test can stall or reset it.
 #[derive(Clone)]
 pub(crate) struct Link(Rc<RefCell<State>>);
 
@@ -67,7 +67,7 @@ impl Link {
         lane.stalled_until = lane.stalled_until.max(Some(Instant::now() + time));
     }
 
-    /// Loses all bytes in flight, and fails both ends.
+    /// Resets the connection: all bytes in flight are lost, and reads and writes fail at both ends.
     pub(crate) fn reset(&self) {
         let mut state = self.0.borrow_mut();
         state.is_reset = true;
@@ -223,7 +223,8 @@ impl Port {
         }
     }
 
-    /// Discards the waiting connections that their clients have closed, as the server does when it begins to accept.
+    /// Discards the connections in the backlog that their clients have already closed, as the server does when it
+    /// starts accepting connections.
     pub(crate) fn discard_closed(&self) {
         if let Some(backlog) = &mut *self.backlog.borrow_mut() {
             backlog.retain(|socket| socket.link.0.borrow().lanes[SERVER].ends_at.is_none());

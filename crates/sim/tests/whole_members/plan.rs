@@ -14,7 +14,7 @@ pub(crate) struct Action {
     pub(crate) seed: u64,
 }
 
-/// What happens.
+/// The kind of an action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A client proposes a request.

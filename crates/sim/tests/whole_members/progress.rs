@@ -1,7 +1,7 @@
 //! Checks that a cluster makes progress as long as a quorum is connected, even if one member has a fault.
 //!
 //! ```text
-//! repaired cluster ──> one Fault ──> clients read, write and renew ──> repaired again
+//! healthy cluster ──> inject one Fault ──> clients read, write and renew ──> heal the fault
 //! ```
 //! Each read and write must complete within a bound derived from the round-trip time. Leases that are renewed must
 //! survive, and a follower must catch up. If the leader has to be replaced, requests may fail until the time allowed
@@ -34,12 +34,12 @@ use crate::world::Observer;
 /// The leases that one client keeps alive, and their TTL.
 const KEPT: std::ops::Range<i64> = 100..200;
 const KEPT_TTL: i64 = 10;
-/// Leases that this client renews only once, when they have just expired.
+/// Leases that the same client renews only once, just after they have expired.
 const EXPIRING: std::ops::Range<i64> = 200..205;
 /// The interval at which etcd's client resends unanswered renewals.
 const RESEND: Duration = Duration::from_millis(500);
 
-/// Bytes of a value. A few of them fill [`MEMORY_BYTES`].
+/// The size of each value. A few such values fill [`MEMORY_BYTES`].
 const VALUE_BYTES: usize = 1000;
 /// The memory budget of a member whose database disk hangs.
 const MEMORY_BYTES: usize = 4000;
@@ -51,7 +51,7 @@ pub(crate) enum Fault {
     SlowLeaderLog,
     SlowLeaderStore,
     HangingLeaderLog,
-    /// Only writes of the store's file hang.
+    /// Only writes to the database file hang.
     HangingLeaderFlusher,
     HangingLeaderStore,
     StarvedLeader,
@@ -61,7 +61,7 @@ pub(crate) enum Fault {
     FollowerReturns,
 }
 
-/// The rules for the requests of clients.
+/// The time limits that client requests must meet.
 #[derive(Clone)]
 struct Bounds {
     fault: Fault,
@@ -174,7 +174,7 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     let is_replaced = bounds.from > cluster.world.now();
     let up = |id: u64| cluster.hosts[id as usize - 1].up.as_ref().expect("all members run");
     let watches: Vec<Stream> = all.iter().map(|id| watch(up(*id))).collect();
-    // A slow leader renews the leases of its own clients too.
+    // A slow leader must still renew the leases of its own clients, so the client may run on the leader too.
     let is_slow = matches!(fault, Fault::SlowLeaderLog | Fault::SlowLeaderStore);
     let keeper = up(rng.pick(if is_slow { &all } else { &healthy }));
     let mut clients = vec![spawn(keeper, |member| keep_alive(member, bounds.clone()))];
@@ -209,7 +209,7 @@ fn bounds(cluster: &Cluster<'_>, fault: Fault) -> Bounds {
                 + handover
         }
         Fault::HangingLeaderFlusher => DISK_STALL_MAX + handover + 4 * request,
-        // Apply hangs at its first read, and the flusher may notice first.
+        // The apply thread hangs at its first read, but the flusher may detect the hang earlier.
         Fault::HangingLeaderStore => config.request_timeout() + handover + 4 * request,
         Fault::StarvedLeader | Fault::LeaderLosesLargeMessages => 8 * config.election_timeout,
         _ => Duration::ZERO,
@@ -266,7 +266,7 @@ pub(crate) fn put_large(cluster: &mut Cluster<'_>) {
     cluster.propose_as_root(InternalRaftRequest { put, ..Default::default() });
 }
 
-/// Starts a follower after a while. It must get the entries or a snapshot soon.
+/// Restarts the stopped follower after a delay, and checks that it soon catches up from log entries or a snapshot.
 fn return_follower(cluster: &mut Cluster<'_>, follower: u64) {
     let back_at = cluster.world.now() + Duration::from_secs(7);
     cluster.run_until(HANGS, "time stands still", |cluster| cluster.world.now() >= back_at);
@@ -300,20 +300,20 @@ where
 /// Whether a client has ended.
 ///
 /// # Panics
-/// If it has failed.
+/// Panics if the client has failed.
 pub(crate) fn has_ended(client: &mut Client) -> bool {
     let polled = std::pin::Pin::new(client).poll(&mut Context::from_waker(Waker::noop()));
     let std::task::Poll::Ready(ended) = polled else { return false };
     match ended {
         Ok(Ok(())) => true,
-        // The client's member has restarted on a snapshot.
+        // The client was cancelled because its member restarted to install a snapshot.
         Err(error) if error.is_cancelled() => true,
         Ok(Err(failure)) => panic!("{failure}"),
         Err(error) => panic!("{error}"),
     }
 }
 
-/// Opens a watch like those of Kubernetes. It makes apply read the previous value of each key.
+/// Opens a watch with `prev_kv`, as Kubernetes does. This forces the apply thread to read each key's previous value.
 fn watch(up: &Running) -> Stream {
     let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 2 << 20, group: 0 };
     let stream = up.member.state.hub.open_stream(limits);
@@ -353,12 +353,14 @@ async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
     Ok(())
 }
 
-/// Keeps leases alive as etcd's client does: after a third of the TTL, it sends a renewal until that is answered.
+/// Keeps leases alive as etcd's client does: after a third of the TTL, sends a renewal, and resends it until a response
+/// arrives.
 async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), String> {
     let observer = &bounds.observer;
     let ttl = Duration::from_secs(KEPT_TTL as u64);
-    // Renewing a lease that has a checkpoint waits for the disk. That is acceptable, because in a real cluster such a
-    // lease lasts for minutes.
+    // Renewing a lease that has a checkpoint waits for the disk, so late renewals count as a failure only if the TTL is
+    // too short for checkpoints. The wait is acceptable, because in a real cluster a checkpointed lease lasts for
+    // minutes.
     let gives_up = member.config.lease_checkpoint_interval >= ttl;
     let began = observer.now();
     // When each lease was last renewed.

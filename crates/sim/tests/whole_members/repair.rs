@@ -1,4 +1,5 @@
-//! Damages a member's store, and replaces it as the server does. The WAL is kept, including the term, vote and entries.
+//! Damages a member's database, and replaces it as the server does. The WAL is preserved, including the term, vote and
+//! entries.
 
 use std::path::Path;
 
@@ -12,9 +13,9 @@ use etched_sim::Loss;
 use crate::cluster::Cluster;
 use crate::snapshots::{self, Body};
 
-/// Replaces the store of member `at` with a copy from another member that has applied all entries that `at` knows to be
-/// committed. The copy may lack later entries that `at` has acknowledged, or may be far ahead. The machine may crash
-/// during the repair.
+/// Replaces the database of member `at` with a copy from another member. The other member must have applied everything
+/// up to the commit index of `at`. The copy may lack later entries that `at` has acknowledged, or may be far ahead. The
+/// machine may crash during the repair.
 pub(crate) fn replace_store(cluster: &mut Cluster<'_>, at: usize, rng: &mut Rng) {
     let Some(up) = &cluster.hosts[at].up else { return };
     let id = up.member.state.member_id;

@@ -54,7 +54,7 @@ fn delete_of(key: Bytes, range_end: Bytes, rng: &mut Rng) -> pb::DeleteRangeRequ
     pb::DeleteRangeRequest { key, range_end, prev_kv: rng.chance(25) }
 }
 
-/// A request that a member with this state proposes as entry `id`.
+/// Returns a random encoded request with this `id`, such as a member in this `state` might propose.
 pub(crate) fn any(rng: &mut Rng, id: u64, state: &MemberState) -> Bytes {
     let mut entry =
         InternalRaftRequest { header: Some(header(rng, id, state)), ..Default::default() };
@@ -204,7 +204,8 @@ fn auth(rng: &mut Rng, entry: &mut InternalRaftRequest) {
     }
 }
 
-/// Entries from `id` on that enable authentication, with a user who may write some keys.
+/// Returns entries that enable authentication and create a user who may write some keys. Their request ids start at
+/// `id`.
 pub(crate) fn enable_auth(id: u64) -> Vec<Bytes> {
     let root = || "root".to_owned();
     let reader = "reader".to_owned();

@@ -47,7 +47,7 @@ fn kind_of(message: &str) -> String {
     text[..end].to_owned()
 }
 
-/// Shrinks the actions of a cluster.
+/// Shrinks the list of actions that made a cluster run fail.
 pub(crate) fn shrink(seed: u64, actions: Vec<Action>, failure: &str) -> (Vec<Action>, String) {
     fewest(actions, failure, RUNS_MAX, |fewer| attempt(seed, fewer).err())
 }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::host::{DIRECTORY, Failed};
 
-/// The contents of a snapshot: rows, or a database of etcd.
+/// The contents of a snapshot, either in etched's row format or as an etcd database file.
 #[derive(Debug, Clone)]
 pub(crate) struct Body {
     /// The index of the last entry that the snapshot includes.
@@ -57,7 +57,7 @@ pub(crate) fn open_store(
     disk.open_store(path, Options { write_behind: false, ..options })
 }
 
-/// Builds a store from a received snapshot.
+/// Builds a database from a received snapshot.
 pub(crate) fn take(
     disk: &SimDisk,
     received: &ReceivedSnapshots,

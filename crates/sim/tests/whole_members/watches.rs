@@ -1,5 +1,5 @@
-//! Clients that watch keys, and resume on another member after a failure. Each client knows which events it must get
-//! next.
+//! Clients that watch keys, and resume on another member after a failure. Each client tracks which events it must
+//! receive next.
 
 use std::task::{Context, Poll, Waker};
 
@@ -13,14 +13,14 @@ use prost::Message as _;
 use crate::checks::Checks;
 use crate::requests::{any_end, any_key};
 
-/// A client.
+/// A client with one watch.
 pub(crate) struct Watch {
     key: Bytes,
     end: Bytes,
-    /// The first revision whose events have not been received. `None` until the server reports the start of a watch
-    /// that has no start revision.
+    /// The first revision whose events have not been received. For a watch without a start revision, this is `None`
+    /// until the server confirms that the watch was created.
     next: Option<i64>,
-    /// The serving member's id and start number, and the stream.
+    /// The serving member's id, the number of times that its machine has started a member, and the watch stream.
     at: Option<(u64, u64, Stream)>,
 }
 
@@ -49,7 +49,8 @@ impl Watch {
         }
     }
 
-    /// Returns the id and start number of the member that serves this watch, if any.
+    /// Returns the id of the member that serves this watch, if any, and how many times its machine has started a
+    /// member.
     pub(crate) fn server(&self) -> Option<(u64, u64)> {
         self.at.as_ref().map(|(id, life, _)| (*id, *life))
     }
@@ -87,7 +88,7 @@ impl Watch {
             self.take(&reply.head, &events, checks);
         }
         if polled == Poll::Ready(false) {
-            // Enabling authentication closes the stream. The watch goes on with the next one.
+            // Enabling authentication closes the stream. The watch resumes later on a new stream.
             self.disconnect();
         }
         polled == Poll::Ready(true)
@@ -102,7 +103,7 @@ impl Watch {
         }
     }
 
-    /// Sends the notification that a progress window would send now.
+    /// Sends the progress notification that the API would send during the short period after a progress request.
     pub(crate) fn notify_progress(&self) {
         if let Some((_, _, stream)) = &self.at {
             stream.notify_progress(1);

@@ -1,4 +1,5 @@
-//! Everything that is not part of one machine: the clock, the settings of the seed, the network and the checks.
+//! The simulation state that is shared by all machines: the clock, the settings chosen by the seed, the network and the
+//! checks.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -32,7 +33,7 @@ const TIMINGS: [Timing; 8] = [
     (600, 5, 2),
 ];
 
-/// What clients report to.
+/// The handle through which clients report their results to the checks.
 #[derive(Clone)]
 pub(crate) struct Observer {
     pub(crate) checks: Rc<RefCell<Checks>>,
@@ -56,9 +57,10 @@ pub(crate) struct World {
     pub(crate) renews_singly: bool,
     /// The members whose links lose large messages.
     pub(crate) narrow: Vec<u64>,
-    /// The members that run for only one step in four heartbeat intervals.
+    /// The CPU-starved members, which run for only one step in every four heartbeat intervals.
     pub(crate) starved: Vec<u64>,
-    /// Large probes under way: the step of the response, the sender and the receiver.
+    /// Large probe messages in flight. Each tuple holds the step at which the response is due, the sender and the
+    /// receiver.
     pub(crate) probes: Vec<(u64, u64, u64)>,
     /// The settings of all members.
     pub(crate) config: Config,
@@ -96,8 +98,8 @@ impl World {
             draws: 0,
         };
         world.set_timing(timing);
-        // This simulated leader needs up to three round trips per renewal, where etcd needs one. With 600 ms round
-        // trips that would be too slow.
+        // With `renews_singly`, the simulated leader needs up to three round trips per renewal, where etcd needs one.
+        // That would be too slow with 600 ms round trips, so disable the option there.
         world.renews_singly &= world.config.heartbeat_interval < Duration::from_millis(600);
         world
     }

@@ -1,5 +1,5 @@
-//! Tests a crash at each step of a compaction. `received_snapshot.rs` does the same for receiving a snapshot, and the
-//! tests of [`defragment`](etched_member::store::flush::defragment) for copying the database file.
+//! Tests a crash at each step of a compaction. `received_snapshot.rs` has similar tests for receiving a snapshot, and
+//! the [`defragment`](etched_member::store::flush::defragment) module has them for copying the database file.
 
 use bytes::Bytes;
 use etched_apply::raft_request::{self, RequestKind};
@@ -16,8 +16,8 @@ use super::leader::{self, Leader};
 use crate::received_snapshot::copy;
 use crate::start_as;
 
-/// The number of keys, which is too many for one sweep step. Each key has versions below and above the compact
-/// revision, and is deleted on one side of it.
+/// The number of keys, which is more than one sweep step (a batch of compaction work) can process. Each key has
+/// versions below and above the compact revision, and is deleted once, either before or after that revision.
 const KEYS: i64 = 80;
 const FLOOR: i64 = 1 + 3 * KEYS;
 

@@ -1,7 +1,8 @@
-//! Generates random entries of every shape that members may propose, including invalid and pointless ones.
+//! Generates random raft entries of every kind that members may propose, including invalid entries and entries that
+//! have no effect.
 //!
-//! Entries that would stop every member are left out. `compat-tests/peer` sends the same kinds to etcd and etched to
-//! check their effects. Here they only need to exercise a lot of code.
+//! Entries that would stop every member are not generated. `compat-tests/peer` sends the same kinds of entries to etcd
+//! and etched to check their effects. Here the entries only need to exercise a lot of code.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use etched_auth_store::Caller;
@@ -21,7 +22,7 @@ const ENDS: [&[u8]; 9] = [b"", b"", b"", b"", b"", b"c", b"e", b"\0", b"a"];
 const LEASES: [i64; 7] = [0, 1, 2, 3, 4, -5, 1 << 60];
 const USERS: [&str; 7] = ["root", "root", "root", "alice", "bob", "carol", ""];
 const ROLES: [&str; 5] = ["root", "reader", "writer", "both", ""];
-/// Members that never start.
+/// The ids of members that are never started.
 const STRANGERS: [u64; 5] = [101, 102, 103, 104, 1 << 63];
 
 pub(super) struct Entries {
@@ -45,7 +46,7 @@ impl Entries {
         self.floor = floor;
         self.revision = revision;
         let mut batch = Vec::new();
-        // Otherwise alarms and authentication would soon reject every request.
+        // Usually clear the alarms and disable authentication, which would otherwise soon reject every request.
         if self.rng.chance(80) {
             self.calm(&mut batch);
         }
@@ -136,7 +137,7 @@ impl Entries {
         batch.push(self.for_user("root", RequestKind::AuthEnable, &pb::AuthEnableRequest {}));
     }
 
-    /// Returns a transaction that puts enough keys for a sweep to need more than one step.
+    /// Returns a transaction that puts so many keys that compacting them takes more than one step.
     fn many(&mut self) -> pb::TxnRequest {
         let put = |number| {
             let key = format!("b{number:03}").into();
@@ -199,8 +200,8 @@ impl Entries {
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.rng.chance(20) }
     }
 
-    /// Generates a transaction. Also returns whether keys may have been deleted by its end, because a put cannot keep
-    /// the value or lease of a deleted key.
+    /// Generates a transaction, and also returns whether keys may have been deleted by the end of it. Later puts need
+    /// this information, because `ignore_value` and `ignore_lease` cannot be used on a deleted key.
     fn txn(&mut self, depth: u32, deleted: bool) -> (pb::TxnRequest, bool) {
         let compare = (0..self.rng.below_u64(3)).map(|_| self.compare()).collect();
         let (success, then) = self.branch(depth, deleted);
@@ -289,7 +290,8 @@ impl Entries {
         }
     }
 
-    /// An active alarm blocks most later requests, so deactivation is more likely.
+    /// Returns an alarm request. Deactivation is the most likely action, because an active alarm blocks most later
+    /// requests.
     fn alarm(&mut self) -> Entry {
         let action = self.pick(&[0, 1, 2, 2, 2]);
         let alarm = self.rng.below_u64(3) as i32;
@@ -405,7 +407,8 @@ impl Entries {
         match self.rng.below_u64(4) {
             // Only one of several requests in an entry takes effect.
             0 => data.extend([grant, put].concat()),
-            // An unknown field, as a later release might add, that is not a request.
+            // The request is preceded by an unknown field that is not itself a request, such as a later release might
+            // add.
             1 => {
                 encode_key(99, WireType::Varint, &mut data);
                 encode_varint(7, &mut data);

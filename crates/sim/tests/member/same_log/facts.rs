@@ -42,8 +42,8 @@ pub(super) fn collect(member: &MemberState, is_swept: bool) -> Facts {
     facts
 }
 
-/// Checks that a snapshot is identical whether its size is measured from the key index or from the file. Comparing the
-/// last part is enough, because that part is the hash.
+/// Checks that a snapshot is identical whether its size is computed from the key index or from the database file.
+/// Comparing the last chunk is enough, because that chunk is the snapshot's hash.
 fn check_snapshot(member: &MemberState, is_swept: bool) {
     let view = member.store.view();
     if is_swept && let Some(last) = view.last().expect("a whole file") {
@@ -73,8 +73,8 @@ fn collect_keys(member: &MemberState, facts: &mut Facts) {
     facts.insert("hash now".to_owned(), format!("{hash:?}").into());
     let apart = (current - floor) as usize / 4 + 1;
     for revision in (floor.max(1)..=current).rev().step_by(apart) {
-        // At the compact revision, a member that has not restarted returns the hash from just before compacting, as
-        // etcd does.
+        // Skip the hash at the compact revision. As in etcd, a member that has not restarted returns the hash that it
+        // computed just before compacting.
         if revision > floor {
             let hash = reader.hash_kv(revision);
             facts.insert(format!("hash at {revision}"), format!("{hash:?}").into());

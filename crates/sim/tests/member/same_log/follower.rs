@@ -21,7 +21,7 @@ pub(super) struct Fate {
     /// The usual maximum number of disk operations between a start and the next crash. 0 disables crashes.
     operations: u64,
     checkpoint_log_bytes: u64,
-    /// The number of keys that one sweep step examines.
+    /// The number of keys that one step of a compaction examines.
     compaction_batch: usize,
     sweep: u64,
     flush: u64,
@@ -31,7 +31,7 @@ pub(super) struct Fate {
 }
 
 impl Fate {
-    /// No events. Everything stays in memory until the state is inspected.
+    /// No random events. Applied changes are not flushed to the database file until the state is inspected.
     pub(super) const PLAIN: Self = Self {
         entries: 20,
         operations: 0,
@@ -110,11 +110,12 @@ impl Follower {
         (reader.compact_revision().max(0), reader.current_revision())
     }
 
-    /// Starts the member in a process that has the `received` snapshots, or in a new process after a crash.
+    /// Starts the member with the snapshots that its process has `received`. If the disk crashes during startup, tries
+    /// again as a new process, which has no received snapshots.
     fn start(&mut self, mut received: ReceivedSnapshots) {
         loop {
             if self.fate.operations > 0 {
-                // Some runs last longer, so that long tasks can finish.
+                // Sometimes postpone the crash, so that long tasks can finish.
                 let longer = self.rng.below_u64(5);
                 self.disk.crash_after(self.rng.below_u64(self.fate.operations) << longer);
             }
@@ -214,7 +215,7 @@ impl Follower {
         self.start(ReceivedSnapshots::default());
     }
 
-    /// Restarts the member on a received snapshot, usually in the same process.
+    /// Restarts the member to install a received snapshot, usually within the same process.
     fn start_anew(&mut self, received: ReceivedSnapshots) {
         if self.rng.chance(20) {
             return self.end();
@@ -248,7 +249,7 @@ impl Follower {
         Snapshot { mark, bodies }
     }
 
-    /// Installs a snapshot, and restarts the member on it.
+    /// Delivers a snapshot to the member, and restarts the member to install the snapshot.
     pub(super) fn install(&mut self, leader: &Leader, snapshot: &Snapshot) {
         let Snapshot { mark, bodies } = snapshot;
         let body = &bodies[self.place % bodies.len()];
@@ -281,7 +282,7 @@ impl Follower {
         while self.member().is_sweeping() {
             self.survives(SteppedMember::sweep);
         }
-        // Flush twice: once for what an earlier sweep left behind, and once for the rest.
+        // Flush twice: once for the changes still queued from an earlier compaction step, and once for the rest.
         for _ in 0..2 {
             self.survives(SteppedMember::flush);
         }

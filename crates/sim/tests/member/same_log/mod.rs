@@ -1,11 +1,11 @@
 //! Tests that members with the same raft log reach the same state, whatever happens to each of them on the way.
 //!
 //! ```text
-//! Entries ──> Leader ── appends, snapshots ──> Followers, each with a fate of its own ──> Facts, equal at equal index
+//! Entries ──> Leader ── appends, snapshots ──> Followers with random faults ──> Facts, equal at the same index
 //! ```
-//! A seed determines the whole run, because followers are stepped manually: see
-//! [`stepped`](etched_member::raft::stepped). Whether the entries have the right effects is checked against etcd in
-//! `compat-tests/peer`, not here.
+//! A seed determines the whole run, because the test schedules the followers' threads itself (see
+//! [`stepped`](etched_member::raft::stepped)). This test does not check that the entries have the right effects.
+//! `compat-tests/peer` checks that against etcd.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -41,7 +41,7 @@ struct Happened {
     at_start: u64,
     snapshots: u64,
     copies: u64,
-    /// Starts from a database file with a saved key index.
+    /// The number of starts from a database file with a saved key index.
     from_saved_index: u64,
     /// Stops and crashes during a compaction.
     half_swept: u64,

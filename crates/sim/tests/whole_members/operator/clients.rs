@@ -1,4 +1,4 @@
-//! Clients that write through all members, and the record of what must survive.
+//! Clients that write through all members, and a record of the writes that must survive.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,7 +18,8 @@ use super::network::Wires;
 pub(super) struct Record {
     /// Acknowledged keys. Each one is written once.
     pub(super) kept: Vec<String>,
-    /// Keys that the operator wants to undo. Writes to a store that contains one of them need not survive.
+    /// Keys that the operator wants to undo. A write need not survive if it was made to a database that contains one of
+    /// these keys.
     pub(super) mistakes: Vec<String>,
     /// While set, writes are not recorded, because etcd would lose them too.
     pub(super) is_suspended: bool,
@@ -48,8 +49,8 @@ pub(super) async fn run(wires: Rc<Wires>, record: Rc<RefCell<Record>>) {
     }
 }
 
-/// A store that acknowledges a write must contain the previously acknowledged one. Otherwise the cluster has a split
-/// brain.
+/// Writes `key`. A member that acknowledges the write must also contain the previously acknowledged write. Otherwise
+/// the cluster has a split brain.
 async fn write(member: Arc<MemberState>, key: String, record: Rc<RefCell<Record>>) {
     let before = record.borrow().kept.last().cloned();
     if !put(&member, &key).await || record.borrow().is_suspended {

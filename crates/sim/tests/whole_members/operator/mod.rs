@@ -1,8 +1,9 @@
 //! Seeded tests in which an operator performs routine procedures on a simulated cluster, in any order of members and
 //! with common mistakes.
 //!
-//! Members run all their tasks and start through standby, so they compare, repair and join as in the server. After each
-//! procedure, all members must serve the right data. `clients` checks every acknowledged write along the way.
+//! Members run all their background tasks and go through the standby phase at startup, so they compare data, repair
+//! themselves and join the cluster as they do in the real server. After each procedure, all members must serve the
+//! right data. The `clients` module checks every acknowledged write along the way.
 
 mod clients;
 pub(crate) mod network;
@@ -16,7 +17,8 @@ use crate::cluster::with_clock;
 use procedures::{PROCEDURES, perform};
 use site::Site;
 
-/// Each procedure comes first in two seeds: one with `AutoJoin` and one without.
+/// The number of seeds in every test run. Each procedure is the first procedure of two seeds: one with `AutoJoin` and
+/// one without.
 const FIXED_SEEDS: u64 = 2 * PROCEDURES.len() as u64;
 
 fn run(seed: u64) {

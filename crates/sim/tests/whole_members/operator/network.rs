@@ -45,7 +45,7 @@ pub(crate) enum Listener {
     Member(Rc<Peer>),
 }
 
-/// One run of a member.
+/// A running member, from one start until the next stop.
 pub(crate) struct Peer {
     pub(crate) state: Arc<MemberState>,
     pub(crate) disk: SimDisk,
@@ -66,7 +66,7 @@ impl Peer {
     }
 
     fn receive(&self, message: Message) {
-        // A full inbox loses the message.
+        // The message is dropped if the inbox is full.
         let _ = peers::receive(&self.state, message);
         self.waker.take().into_iter().for_each(Waker::wake);
     }
@@ -159,7 +159,7 @@ impl PeerHttp for Dialer {
 
 pub(crate) struct Wires {
     listeners: RefCell<BTreeMap<String, Listener>>,
-    /// The ports for clients, by URL. Cuts do not affect them.
+    /// The client ports, by URL. Network partitions (`cuts`) do not affect these ports.
     pub(crate) client_ports: RefCell<BTreeMap<String, Rc<Port>>>,
     /// The one-way latency.
     delay: Duration,
@@ -189,12 +189,12 @@ impl Wires {
         wires
     }
 
-    /// The dialer of the member with this peer URL.
+    /// Returns a dialer for the member with this peer URL.
     pub(crate) fn dialer(&self, from: &str) -> Dialer {
         Dialer { from: from.to_owned(), calls: self.calls.clone() }
     }
 
-    /// Loses everything that `from` sends to `to` during `time`.
+    /// Drops all traffic from `from` to `to` for the duration `time`.
     pub(crate) fn cut(&self, from: &str, to: &str, time: Duration) {
         let mut cuts = self.cuts.borrow_mut();
         let until = cuts.entry((from.to_owned(), to.to_owned())).or_insert_with(clock::now);
@@ -273,7 +273,7 @@ impl Wires {
         }
     }
 
-    /// Carries the raft messages that a member has sent.
+    /// Delivers the raft messages that a member has sent.
     pub(crate) fn carry(self: &Rc<Self>, from: &Peer) {
         let url_of = |id| from.streams.open.lock().get(&id).map(|(url, _)| url.clone());
         let addressed = from
@@ -351,7 +351,7 @@ impl Wires {
                     response = http1::exchange(socket, request, false) => response?,
                     () = caller.closed() => return None,
                 };
-                // The transport adds this header. Without it, the member would pass for an old release.
+                // The real transport adds this header. Without it, peers would mistake the member for an old release.
                 response.headers_mut().insert(RESPONDER, responder.into());
                 response
             }

@@ -1,4 +1,4 @@
-//! What an operator does. Each procedure leaves all machines running.
+//! The procedures that an operator performs. Each procedure leaves all machines running.
 
 use std::path::Path;
 use std::time::Duration;
@@ -90,7 +90,8 @@ async fn save(site: &Site) -> (Vec<u8>, Vec<String>) {
     (bytes, kept)
 }
 
-/// Writes the mistaken key that makes the operator roll back to the state with the keys `kept`.
+/// Writes a key by mistake, so that the operator has to roll back. Only the keys in `kept` are required to survive the
+/// rollback.
 async fn make_mistake(site: &Site, kept: &[String]) {
     let key = format!("mistake {}", site.record.borrow().mistakes.len());
     site.repeat(0, "write", async |member| {
@@ -103,7 +104,7 @@ async fn make_mistake(site: &Site, kept: &[String]) {
     record.mistakes.push(key);
 }
 
-/// Gives all machines the flags of a new cluster.
+/// Configures all machines to bootstrap a new cluster with this token.
 fn configure_new(site: &mut Site, token: &str) {
     let all: Vec<_> = (0..site.machines.len()).map(initial).collect();
     for config in site.machines.iter_mut().map(|machine| &mut machine.config) {
@@ -144,7 +145,7 @@ fn restored(site: &Site, at: usize, snapshot: &[u8]) -> SimDisk {
 }
 
 /// Replaces the volumes, either in a rolling restart or after stopping all members. In the second case, the last member
-/// first comes back once with its old data.
+/// is started once with its old data before its volume is replaced.
 async fn replace_volumes(site: &mut Site, volumes: &[SimDisk]) {
     let order = site.shuffled();
     let stops_all = site.rng.chance(40);
@@ -170,8 +171,8 @@ async fn expect_to_stay_apart(site: &mut Site, at: usize) {
     assert_eq!(site.set_aside(at), before, "m{at} has given up the last copy");
 }
 
-/// Restores the same snapshot twice, so that the second restored cluster starts at the same revision as the one that it
-/// replaces.
+/// Restores the same snapshot twice, so that the second restored cluster starts at the same revision as the first
+/// restored cluster did.
 async fn restore(site: &mut Site) {
     let (snapshot, kept) = save(site).await;
     for _ in 0..2 {
@@ -198,7 +199,8 @@ async fn restore_on_one_member(site: &mut Site, order: &[usize]) {
     site.start_each(&order[1..]).await;
     if !site.auto_join {
         sleep(WHILE).await;
-        // Without `AutoJoin`, the empty members have exited and advised setting the cluster state to `existing`.
+        // Without `AutoJoin`, the members without data have exited, with advice to set `--initial-cluster-state` to
+        // `existing`.
         site.stop(&order[1..]).await;
         site.machines
             .iter_mut()
@@ -219,7 +221,7 @@ async fn roll_back(site: &mut Site) {
     replace_volumes(site, &volumes).await;
 }
 
-/// A member that has lost entries must not vote, even after getting a new store.
+/// A member that has lost WAL entries must not vote, even after its damaged database has been replaced.
 async fn older_copy_without_store(site: &mut Site, order: &[usize]) {
     let at = order[0];
     let older = SimDisk::new();
@@ -272,7 +274,8 @@ async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
     site.add(at, through).await;
 }
 
-/// A rollout stops at the first member that does not become ready, and is rolled back.
+/// Simulates a rollout that mounts empty volumes by mistake. The rollout stops at the first member that does not become
+/// ready, and is then rolled back.
 async fn wrong_mount(site: &mut Site, order: &[usize]) {
     let volumes: Vec<_> = site.machines.iter().map(|machine| machine.disk.clone()).collect();
     site.has_lost_volume = true;
@@ -307,7 +310,8 @@ async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
     site.has_lost_volume = true;
 }
 
-/// Without `AutoJoin`, the empty members form a new cluster, as etcd members do.
+/// Wipes all volumes but one. Without `AutoJoin`, the members that lost their data form a new cluster, as etcd members
+/// do.
 async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
     stop_all_at_rest(site, order).await;
     site.record.borrow_mut().is_suspended = !site.auto_join;
@@ -320,7 +324,8 @@ async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
     force_new_cluster(site, order).await;
 }
 
-/// Either one store stays intact, or all stores are damaged by a transient fault.
+/// Damages the databases. Either one database is left intact, or all of them are damaged and one later recovers, as
+/// after a transient fault.
 async fn damage_stores(site: &mut Site, order: &[usize]) {
     let passes = site.rng.chance(40);
     let path = site.machines[0].config.paths().store;
@@ -338,7 +343,7 @@ async fn damage_stores(site: &mut Site, order: &[usize]) {
     }
 }
 
-/// A fault in the memory of one member makes it apply an entry differently.
+/// Corrupts one member's in-memory state, so that the member applies an entry differently from its peers.
 async fn diverge(site: &mut Site, order: &[usize]) {
     let victim = site.member(order[0]).await;
     let id = 1 + site.rng.below_u64(1 << 40) as i64;
@@ -357,7 +362,7 @@ async fn diverge(site: &mut Site, order: &[usize]) {
     assert_eq!(repair.kind, DamageKind::Divergence);
 }
 
-/// Simulates an upgrade from a release that kept no log history.
+/// Simulates an upgrade from a release that did not record the log history in `member/peers`.
 async fn upgrade(site: &mut Site, order: &[usize]) {
     site.stop(order).await;
     for machine in &site.machines {

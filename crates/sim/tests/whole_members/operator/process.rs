@@ -1,4 +1,4 @@
-//! The process of a server under an init system, which starts it again a second after each exit.
+//! A simulated server process under an init system, which restarts the process one second after each exit.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -158,7 +158,7 @@ impl Host for Process {
         sleep(time).await;
     }
 
-    /// The simulated volume has no margin.
+    /// Always returns false, because the simulated volume has no reserved space to release.
     fn release_margin(&self, _: &Config) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! The machines of a cluster, and the single commands that an operator gives.
+//! The machines of a cluster, and the individual commands that an operator can run on them.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -80,7 +80,7 @@ impl Site {
         site
     }
 
-    /// All machines in some order.
+    /// Returns the indexes of all machines in random order.
     pub(super) fn shuffled(&mut self) -> Vec<usize> {
         let mut all: Vec<usize> = (0..self.machines.len()).collect();
         all.sort_by_cached_key(|_| self.rng.next_u64());
@@ -130,7 +130,7 @@ impl Site {
         }
     }
 
-    /// The member on a machine, if it answers a linearizable read as a voter.
+    /// Returns the member on machine `at`, if that member is a voter and can serve a linearizable read.
     pub(super) async fn serving(&self, at: usize) -> Option<Arc<MemberState>> {
         let member = Arc::clone(&self.wires.member_at(&initial(at).peer_urls[0])?.state);
         let is_ready = member.lifecycle.is_published() && !member.raft.is_learner();
@@ -142,7 +142,7 @@ impl Site {
         timeout(Duration::from_secs(25), self.member(at)).await.is_ok()
     }
 
-    /// Waits until the member on a machine serves.
+    /// Waits until the member on machine `at` serves requests, and returns the member.
     pub(super) async fn member(&self, at: usize) -> Arc<MemberState> {
         self.repeat(at, "serve", async |member| Some(member)).await
     }
@@ -166,7 +166,7 @@ impl Site {
         }
     }
 
-    /// `etcdctl member remove`, at the machine `through`.
+    /// Removes the member on machine `at`, like `etcdctl member remove` sent to machine `through`.
     pub(super) async fn remove(&self, at: usize, through: usize) {
         self.say(format_args!("remove m{at}"));
         self.repeat(through, "remove a member", async |member| match id_at(&member, at) {
@@ -205,7 +205,7 @@ impl Site {
         self.member(at).await;
     }
 
-    /// The names of the files that repairs have set aside on a machine.
+    /// Returns the names of the damaged files that repairs have renamed and preserved on machine `at`.
     pub(super) fn set_aside(&self, at: usize) -> Vec<String> {
         let mut names =
             self.machines[at].disk.list(Path::new(crate::host::DIRECTORY)).unwrap_or_default();
