@@ -1,14 +1,15 @@
 //! etcd's v3 discovery: the members of a new cluster find each other through another etcd cluster.
 //!
 //! ```text
-//! /_etcd/registry/<token>/_config/size         size of the new cluster; an operator writes it in advance
-//! /_etcd/registry/<token>/members/<id, hex>    name=peer-URL,... of a member; the member writes it itself
+//! /_etcd/registry/<token>/_config/size         size of the new cluster, written by an operator in advance
+//! /_etcd/registry/<token>/members/<id, hex>    name=peer-URL,... of one member, written by that member
 //! ```
-//! A member registers itself and waits until enough members have registered. Those with the lowest create revisions
-//! form the cluster. If the service does not respond, the member retries indefinitely with exponential backoff.
+//! A member registers itself and waits until enough members have registered. The members whose keys have the lowest
+//! create revisions form the cluster. If the discovery service does not respond, the member retries indefinitely with
+//! exponential backoff.
 //!
-//! The member writes nothing to its data directory until it knows the cluster. If it is stopped earlier, only its key
-//! in the service remains, and the next start reuses that key.
+//! The member writes nothing to its data directory until discovery has finished. If the member is stopped before then,
+//! only its key in the discovery service remains, and the next start reuses that key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +51,7 @@ enum JoinError {
 pub struct Discovered {
     /// All members, in the form of `--initial-cluster`.
     pub cluster: String,
-    /// Whether an earlier start has registered this member. If not, it cannot have served in this cluster.
+    /// Whether this member was already registered by an earlier run. If not, it cannot have served in this cluster.
     pub was_registered: bool,
 }
 
@@ -163,7 +164,7 @@ impl Members {
         self.0.sort_by_key(|found| found.create_revision);
     }
 
-    /// Whether at least `size` other members registered before this one.
+    /// Returns whether at least `size` other members registered before the member with the key `own`.
     fn is_full(&self, own: &str, size: usize) -> bool {
         let ahead = self.0.iter().take_while(|found| found.key != own).count();
         ahead >= size
@@ -226,7 +227,7 @@ impl<S: DiscoveryService> Registration<S> {
         Ok(Discovered { cluster: members.cluster(size)?, was_registered })
     }
 
-    /// The registered members and the size of the cluster. Fails if the cluster is full without this member.
+    /// Returns the registered members and the cluster size. Fails if other members have already filled the cluster.
     async fn check(&mut self) -> Result<(Members, usize), JoinError> {
         let size = self.get_with_retry("cluster status check", false).await;
         let size = size.first().ok_or(JoinError::SizeNotFound)?;

@@ -1,7 +1,7 @@
 //! A minimal etcd gRPC client for discovery. Each request opens a new connection.
 //!
-//! A request tries the endpoints in order, starting with the one that responded last. Each endpoint gets an equal share
-//! of the remaining time, so that an unresponsive endpoint cannot use up the whole timeout.
+//! A request tries the endpoints in order, starting with the endpoint that responded most recently. Each endpoint is
+//! given an equal share of the remaining time, so that an unresponsive endpoint cannot use up the whole timeout.
 
 use std::time::Duration;
 
@@ -70,7 +70,8 @@ impl Registry {
                     self.token = None;
                     return Err(ServiceError(reason));
                 }
-                // Use only the reason: the hint for a failed login names client flags that the server does not have.
+                // Report only the reason. The full error for a failed login suggests client flags, which the server
+                // does not support.
                 Err(
                     Error::Login(reason) | Error::PermissionDenied(reason) | Error::Refused(reason),
                 ) => {
@@ -82,7 +83,7 @@ impl Registry {
         Err(ServiceError(last))
     }
 
-    /// A connection to the current endpoint, with a token if the service has authentication.
+    /// Connects to the current endpoint. The channel carries an auth token if the service uses authentication.
     async fn connect(&mut self) -> Result<Channel, Error> {
         let endpoint = self.client.current()?;
         let mut channel = match self.token {
@@ -141,7 +142,8 @@ mod tests {
 
     use super::*;
 
-    /// Long enough for a busy machine. The test that waits out one endpoint's share takes half of this.
+    /// The request timeout, which is long enough for a busy machine. The test with an unresponsive endpoint takes half
+    /// of this time.
     const WITHIN: Duration = Duration::from_secs(4);
 
     async fn listener() -> (TcpListener, String) {

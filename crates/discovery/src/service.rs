@@ -1,4 +1,4 @@
-//! The interface to the cluster that is used for discovery: it reads and writes keys.
+//! The interface for reading and writing keys in the etcd cluster that acts as the discovery service.
 
 /// The reason why a request to the discovery service has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

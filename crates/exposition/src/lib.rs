@@ -1,6 +1,6 @@
-//! Writes the text format of Prometheus, for values that are kept outside of a registry.
+//! Writes the Prometheus text format, for values that are not stored in a Prometheus registry.
 //!
-//! Each program with a `/metrics` uses it: a member, the gRPC proxy and a running backup.
+//! Every program that serves `/metrics` uses this crate: the server, the gRPC proxy and the continuous backup.
 
 mod process;
 
@@ -8,8 +8,8 @@ use std::fmt::{Display, Write as _};
 
 pub use process::Process;
 
-/// The samples of one metric. Its `HELP` and `TYPE` lines come with its first sample, so a metric without any is left
-/// out, as in etcd.
+/// The samples of one metric. The `HELP` and `TYPE` lines are written together with the first sample, so a metric
+/// without samples is omitted, as in etcd.
 #[derive(Debug)]
 pub struct Family<'t> {
     text: &'t mut String,
@@ -18,7 +18,7 @@ pub struct Family<'t> {
 }
 
 impl<'t> Family<'t> {
-    /// A metric whose lines are appended to `text`. `kind` is `counter`, `gauge` or `histogram`.
+    /// Creates a metric whose lines are appended to `text`. `kind` is `counter`, `gauge` or `histogram`.
     pub fn new(text: &'t mut String, name: impl Into<String>, kind: &str, help: &str) -> Self {
         let name = name.into();
         Self { text, head: format!("# HELP {name} {help}\n# TYPE {name} {kind}\n"), name }
@@ -29,7 +29,8 @@ impl<'t> Family<'t> {
         self.line("", labels, value);
     }
 
-    /// Adds a histogram of `count` values. Each bucket has its upper bound, and the number of values up to there.
+    /// Adds a histogram of `count` values. Each bucket is a pair of an upper bound and the cumulative number of values
+    /// up to that bound.
     pub fn histogram(
         &mut self,
         labels: &str,

@@ -3,9 +3,9 @@
 //! ```text
 //! PUT /NAME         sets the terms in the body      GET /             lists all failpoints
 //! PUT /failpoints   sets a list of failpoints       GET /NAME         returns the terms
-//! DELETE /NAME      removes the terms               GET /NAME/count   returns how often they have acted
+//! DELETE /NAME      removes the terms               GET /NAME/count   returns how many hits matched a term
 //! ```
-//! hyper would need a runtime, which crates such as `wal` must not depend on.
+//! This module does not use hyper, because hyper needs an async runtime, which crates such as `wal` must not depend on.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -29,7 +29,7 @@ struct Request {
 
 pub(crate) fn serve(listener: &TcpListener, registry: &Registry) {
     for connection in listener.incoming().flatten() {
-        // The client sees the closed connection.
+        // Errors are ignored. The client notices them because the connection closes.
         let _ = serve_connection(connection, registry);
     }
 }
@@ -56,7 +56,7 @@ fn serve_connection(mut connection: TcpStream, registry: &Registry) -> io::Resul
     connection.write_all((head + &body).as_bytes())
 }
 
-/// None if the request is not complete yet.
+/// Parses a request. Returns `None` if the request is not complete yet.
 fn parse(bytes: &[u8]) -> io::Result<Option<Request>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut head = httparse::Request::new(&mut headers);

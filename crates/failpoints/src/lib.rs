@@ -34,10 +34,10 @@ pub enum Error {
     /// No failpoint has this name.
     #[error("failpoint {0:?} does not exist")]
     Unknown(String),
-    /// The failpoint has no terms.
+    /// No terms are set for the failpoint.
     #[error("failpoint {0:?} is disabled")]
     Disabled(String),
-    /// The text is not in gofail's syntax, or has an action that etched lacks.
+    /// The text is not in gofail's syntax, or contains an action that etched does not support.
     #[error("could not parse the terms {0:?}")]
     Terms(String),
     /// The address in `GOFAIL_HTTP` cannot be used.
@@ -45,12 +45,13 @@ pub enum Error {
     Listen {
         /// The address.
         address: String,
-        /// The error of the system.
+        /// The operating system error.
         source: std::io::Error,
     },
 }
 
-/// Sets the failpoints in `GOFAIL_FAILPOINTS`, and serves the address in `GOFAIL_HTTP` until the process ends.
+/// Sets the failpoints listed in `GOFAIL_FAILPOINTS`, and serves the HTTP interface at the address in `GOFAIL_HTTP`
+/// until the process exits.
 ///
 /// # Errors
 /// A variable has an invalid value.

@@ -2,7 +2,7 @@
 
 macro_rules! failpoints {
     ($($(#[$comment:meta])* $variant:ident = $name:literal,)*) => {
-        /// A place at which a test can end or delay the server.
+        /// A point in the code at which a test can kill or delay the server.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Failpoint {
             $($(#[$comment])* $variant,)*
@@ -36,13 +36,13 @@ failpoints! {
     RaftBeforeFollowerSend = "raftBeforeFollowerSend",
     /// The database file of a received snapshot is complete. The WAL has no snapshot record for it yet.
     RaftBeforeSaveSnap = "raftBeforeSaveSnap",
-    /// The WAL has the record of a received snapshot, but not the commit index that makes it valid.
+    /// The WAL contains the record for a received snapshot, but not yet the commit index that makes the record valid.
     RaftAfterSaveSnap = "raftAfterSaveSnap",
-    /// The member is about to restart on a received snapshot.
+    /// The member is about to restart in order to install a received snapshot.
     RaftBeforeApplySnap = "raftBeforeApplySnap",
-    /// The store of a received snapshot is about to replace the old store.
+    /// The database from a received snapshot is about to replace the old database.
     ApplyBeforeOpenSnapshot = "applyBeforeOpenSnapshot",
-    /// The store of a received snapshot has replaced the old store. The directory is not synced.
+    /// The database from a received snapshot has replaced the old database. The directory is not yet synced.
     RaftAfterApplySnap = "raftAfterApplySnap",
     /// A received snapshot is installed, and the files of other snapshots are removed.
     RaftAfterWalRelease = "raftAfterWALRelease",
@@ -52,11 +52,11 @@ failpoints! {
     BeforeApplyOneConfChange = "beforeApplyOneConfChange",
     /// A write transaction on the database file is about to begin.
     BeforeStartDbTxn = "beforeStartDBTxn",
-    /// That transaction has begun.
+    /// A write transaction on the database file has begun.
     AfterStartDbTxn = "afterStartDBTxn",
     /// The transaction contains the changes, but not yet the applied index.
     CommitBeforePreCommitHook = "commitBeforePreCommitHook",
-    /// The transaction has the applied index too.
+    /// The transaction contains both the changes and the applied index.
     CommitAfterPreCommitHook = "commitAfterPreCommitHook",
     /// The transaction is about to be committed.
     BeforeCommit = "beforeCommit",
@@ -78,9 +78,9 @@ failpoints! {
     CompactBeforeSetFinishedCompact = "compactBeforeSetFinishedCompact",
     /// The compaction has been marked as finished in the database file.
     CompactAfterSetFinishedCompact = "compactAfterSetFinishedCompact",
-    /// The new file of a defragmentation exists, and is empty.
+    /// Defragmentation has created the new database file, which is still empty.
     DefragBeforeCopy = "defragBeforeCopy",
-    /// The new file is complete, and is about to replace the old one.
+    /// Defragmentation has finished the new database file, which is about to replace the old file.
     DefragBeforeRename = "defragBeforeRename",
     /// A watch stream is about to send responses.
     BeforeSendWatchResponse = "beforeSendWatchResponse",

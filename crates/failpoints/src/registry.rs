@@ -44,7 +44,7 @@ impl Settings {
         self.0.get(&find(name)?).ok_or_else(|| Error::Disabled(name.to_owned()))
     }
 
-    /// One line for each failpoint, in the order of the names: `name=terms`.
+    /// Returns one `name=terms` line for each failpoint, sorted by name.
     pub(crate) fn list(&self) -> String {
         let line = |failpoint: &Failpoint| {
             let text = self.0.get(failpoint).map_or("", |terms| &terms.text);

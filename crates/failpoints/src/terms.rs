@@ -46,7 +46,7 @@ impl Terms {
         Some(Self { text: text.to_owned(), count: 0, terms })
     }
 
-    /// The action for one hit. None if no term holds.
+    /// Returns the action for one hit, or `None` if no term matches.
     pub(crate) fn next_action(&mut self) -> Option<Action> {
         let holds = |term: &mut Term| term.conditions.iter_mut().all(Condition::evaluate);
         let action = self.terms.iter_mut().find_map(|term| holds(term).then_some(term.action))?;
@@ -98,7 +98,7 @@ impl Condition {
     }
 }
 
-/// Milliseconds, or a duration of Go in quotes.
+/// Parses a number of milliseconds, or a quoted duration in Go's syntax.
 fn parse_duration(text: &str) -> Option<Duration> {
     match text.strip_prefix('"') {
         Some(quoted) => {

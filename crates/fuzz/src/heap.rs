@@ -1,7 +1,7 @@
 //! An allocator that counts memory for each thread.
 //!
-//! Every program that links this crate uses this allocator; only tests do. Each thread has its own counters without a
-//! lock, so tests that run side by side do not count each other's memory.
+//! Every program that links this crate uses this allocator, but only tests link the crate. The counters are
+//! thread-local and need no lock, so tests that run in parallel do not count each other's memory.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -50,7 +50,8 @@ fn sub_live(bytes: usize) {
     LIVE.set(LIVE.get() - bytes as i64);
 }
 
-/// The system allocator with counters. The thread locals are const and have no destructors, so counting does not allocate.
+/// The system allocator with counters. The thread locals are const and have no destructors, so counting does not
+/// allocate.
 struct CountingAllocator;
 
 #[global_allocator]

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! seeds of the test ──┐
-//! corpus/<target>/* ──┼─> pool ──mutate──> input ──> check(input): a panic, too much memory, too slow?
+//! corpus/<target>/* ──┼─> pool ──mutate──> input ──> check(input): fails on a panic, excess memory or a timeout
 //!                     │                                │
-//!                     └────── new kind of outcome <────┘ joins the pool
+//!                     └────── new kind of outcome <────┘ the input is added to the pool
 //! ```
 //! A target is an ordinary test whose name starts with `fuzzed_`. In a normal test run, it checks a fixed number of
 //! inputs. All inputs derive from the random seed, which is `ETCHED_SEED` or 1 by default. A failing input is saved
@@ -25,7 +25,8 @@ mod target;
 pub use rng::Rng;
 pub use target::{Target, outcome, shape};
 
-/// Chooses the number of cases of a long test: `all` if `ETCHED_TEST_ALL` is set, as in `cargo xtask test all`.
+/// Chooses the number of cases for a long test. Returns `all` if `ETCHED_TEST_ALL` is set, as in
+/// `cargo xtask test all`, and `gate` otherwise.
 pub fn gate_or_all<T>(gate: T, all: T) -> T {
     if std::env::var_os("ETCHED_TEST_ALL").is_some_and(|value| !value.is_empty()) {
         all

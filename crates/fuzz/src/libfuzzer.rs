@@ -1,6 +1,8 @@
-//! Lets libFuzzer choose the inputs of a target. It sees which code each input reaches, and what the code compares.
+//! Lets libFuzzer choose the inputs of a target. libFuzzer observes which code each input reaches, and which values
+//! that code compares.
 //!
-//! Only `cargo xtask fuzz` links libFuzzer. It runs each target in a process of its own, which libFuzzer ends.
+//! Only `cargo xtask fuzz` links libFuzzer. That command runs each target in a separate process, which libFuzzer
+//! terminates.
 
 use std::fmt::Write as _;
 use std::io;
@@ -35,7 +37,7 @@ pub(crate) fn prepare(
         format!("-max_len={bytes_max}"),
         format!("-max_total_time={}", time.as_secs()),
         format!("-artifact_prefix={}/", directory.display()),
-        // The target has its own limit for time. libFuzzer's would interrupt system calls with a signal.
+        // The target enforces its own timeout. libFuzzer's timeout uses a signal, which would interrupt system calls.
         "-timeout=0".to_owned(),
         "-print_final_stats=1".to_owned(),
         "-verbosity=0".to_owned(),
@@ -48,7 +50,7 @@ pub(crate) fn run(_: Vec<String>, _: &mut dyn FnMut(&[u8])) {
     panic!("this build has no libFuzzer: run `cargo xtask fuzz`");
 }
 
-/// Calls `check` until the time is over, and then ends the process.
+/// Calls `check` repeatedly until the time limit is reached, and then exits the process.
 #[cfg(libfuzzer)]
 #[allow(unsafe_code, reason = "libFuzzer has an interface in C")]
 pub(crate) fn run(arguments: Vec<String>, mut check: &mut dyn FnMut(&[u8])) {
@@ -62,7 +64,8 @@ pub(crate) fn run(arguments: Vec<String>, mut check: &mut dyn FnMut(&[u8])) {
     }
     thread_local!(static CHECK: Cell<*mut ()> = const { Cell::new(std::ptr::null_mut()) });
     extern "C" fn callback(data: *const u8, length: usize) -> c_int {
-        // SAFETY: libFuzzer calls this on the thread of `run` while that runs, and `data` points to `length` valid bytes.
+        // SAFETY: libFuzzer calls this function only during `run` and on the same thread, and `data` points to `length`
+        // valid bytes.
         unsafe {
             let check = &mut *CHECK.get().cast::<&mut dyn FnMut(&[u8])>();
             check(std::slice::from_raw_parts(data, length));
@@ -75,7 +78,7 @@ pub(crate) fn run(arguments: Vec<String>, mut check: &mut dyn FnMut(&[u8])) {
     let mut all: Vec<_> = arguments.into_iter().map(for_c).collect();
     let mut count = all.len() as c_int;
     all.push(std::ptr::null_mut());
-    // SAFETY: these are the arguments of a `main` in C, and they are never freed.
+    // SAFETY: The arguments have the form of C's `argc` and `argv`, and they are never freed.
     let status = unsafe { LLVMFuzzerRunDriver(&mut count, &mut all.as_mut_ptr(), callback) };
     assert_eq!(status, 0, "libFuzzer has failed");
 }

@@ -70,7 +70,7 @@ pub(crate) fn mutate(
     }
 }
 
-/// A place in `input` or at its end.
+/// Returns a random offset from 0 up to and including the length of `input`.
 fn random_position(input: &[u8], rng: &mut Rng) -> usize {
     rng.below(input.len() + 1)
 }
@@ -121,7 +121,7 @@ fn repeat(input: &mut Vec<u8>, rng: &mut Rng) {
     input.splice(at..at, copies);
 }
 
-/// The beginning of one input and the end of another.
+/// Replaces a random suffix of `input` with a random suffix of `pool[other]`.
 fn splice(input: &mut Vec<u8>, other: usize, pool: &[Vec<u8>], rng: &mut Rng) {
     let other = &pool[other];
     input.truncate(random_position(input, rng));
@@ -138,7 +138,7 @@ fn replace_digit(input: &mut [u8], rng: &mut Rng) {
     }
 }
 
-/// A boundary value, a random number or one near `length`, in a random encoding.
+/// Returns a boundary value, a random number or a number close to `length`, in a randomly chosen encoding.
 fn number(length: usize, rng: &mut Rng) -> Vec<u8> {
     let value = match rng.below(4) {
         0 => (length as u64).wrapping_add(rng.below(5) as u64).wrapping_sub(2),

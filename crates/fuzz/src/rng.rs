@@ -7,13 +7,13 @@ use std::io::Write as _;
 pub struct Rng(u64);
 
 impl Rng {
-    /// The sequence of `seed`.
+    /// Creates a generator from `seed`.
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A sequence for one run of a test, from `ETCHED_SEED` or else 1. The seed goes to standard error directly,
-    /// because the captured output of a test is lost when the process dies.
+    /// Creates a generator for one test run. The seed is `ETCHED_SEED`, or 1 by default. The seed is written directly
+    /// to standard error, because the captured output of a test is lost when the process dies.
     pub fn for_test(test: &str) -> Self {
         let given = std::env::var("ETCHED_SEED").ok().and_then(|text| text.parse().ok());
         let seed = given.unwrap_or(1);
@@ -21,7 +21,7 @@ impl Rng {
         Self::new(seed)
     }
 
-    /// Any number.
+    /// Returns a random `u64`.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -30,7 +30,7 @@ impl Rng {
         mixed ^ mixed >> 31
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a random number less than `bound`, which must not be 0.
     pub fn below(&mut self, bound: usize) -> usize {
         self.below_u64(bound as u64) as usize
     }
@@ -50,7 +50,7 @@ impl Rng {
         *self.one_of(all)
     }
 
-    /// True in `percent` of 100 cases.
+    /// Returns true with a probability of `percent` percent.
     pub fn chance(&mut self, percent: u64) -> bool {
         self.below_u64(100) < percent
     }

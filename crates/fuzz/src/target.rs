@@ -19,7 +19,7 @@ const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of inputs kept for mutation, in addition to the seeds and the corpus. Further inputs replace existing
 /// ones.
 const POOL_MAX: usize = 512;
-/// Number of letters of a message that [`outcome`] hashes. The rest often repeats the input.
+/// The number of leading letters of a message that [`outcome`] hashes. The rest of a message often quotes the input.
 const OUTCOME_LETTERS: usize = 48;
 
 /// A fuzz target, with its seed inputs and limits.
@@ -35,8 +35,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// The target `name` of the crate in `directory` (`env!("CARGO_MANIFEST_DIR")`), whose corpus lies in
-    /// `corpus/<name>` there.
+    /// Creates the target `name` for the crate in `directory` (pass `env!("CARGO_MANIFEST_DIR")`). The target's corpus
+    /// is in the subdirectory `corpus/<name>`.
     pub fn new(directory: &str, name: &'static str) -> Self {
         Self {
             name,
@@ -70,15 +70,15 @@ impl Target {
         self
     }
 
-    /// Limits the peak memory of one check to `base` bytes plus `factor` for each byte of the input. The defaults are 64
-    /// KiB and 64.
+    /// Limits the peak memory of one check to `base` bytes plus `factor` for each byte of the input. The defaults are
+    /// 64 KiB and 64.
     #[must_use]
     pub fn memory(mut self, base: u64, factor: u64) -> Self {
         self.memory = (base, factor);
         self
     }
 
-    /// The number of mutated inputs, for a check that is too slow for the usual 2,000.
+    /// Sets the number of mutated inputs. Use this for a check that is too slow for the default of 2,000.
     #[must_use]
     pub fn inputs(mut self, inputs: usize) -> Self {
         self.inputs = inputs;
@@ -164,7 +164,7 @@ impl Target {
     }
 }
 
-/// Hashes a message that describes an outcome. Only the letters before the first quote count.
+/// Hashes a message that describes an outcome. Only the letters before the first quotation mark affect the hash.
 pub fn outcome(text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     let plain = text.chars().take_while(|letter| !matches!(letter, '"' | '\'' | '`'));
@@ -174,7 +174,7 @@ pub fn outcome(text: &str) -> u64 {
     hasher.finish()
 }
 
-/// Hashes numbers that describe an outcome. Only their orders of magnitude count.
+/// Hashes numbers that describe an outcome. Only their binary orders of magnitude affect the hash.
 pub fn shape(numbers: &[usize]) -> u64 {
     let mut hasher = DefaultHasher::new();
     numbers.iter().for_each(|number| number.checked_ilog2().hash(&mut hasher));
@@ -190,7 +190,7 @@ fn time() -> Option<Duration> {
 fn save_failing_input(name: &str, input: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     input.hash(&mut hasher);
-    // Crates lie two directories below the workspace; tests run in their crate's directory.
+    // Tests run in their crate's directory, which is two levels below the workspace root.
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
     let directory = target.join("fuzz").join(name);
     let path = directory.join(format!("{:016x}", hasher.finish()));

@@ -23,10 +23,10 @@ impl AuditOptions {
     /// Opens the outputs.
     ///
     /// # Errors
-    /// [`OutputError`] when one cannot be opened.
+    /// [`OutputError`] if an output cannot be opened.
     pub fn open(&self) -> Result<AuditLog, OutputError> {
         let open = |output: &Output| {
-            // A pipe, a device or a link to one must not be renamed.
+            // Do not rotate anything but a regular file: a pipe, a device or a symbolic link must not be renamed.
             let is_special = matches!(output, Output::File(path)
                 if path.symlink_metadata().is_ok_and(|found| !found.is_file()));
             Sink::open(output, (!is_special).then_some(self.rotation))

@@ -1,4 +1,4 @@
-//! One event as one line, in zap's JSON or console form.
+//! Encodes each event as one line, in zap's JSON or console format.
 
 use std::fmt::{self, Write};
 
@@ -72,7 +72,7 @@ pub(super) fn line(
 
 /// Returns the warning that reports the number of dropped lines.
 pub(super) fn dropped_lines_warning(format: Format, time: Timestamp, lines: u64) -> String {
-    const TEXT: &str = "lines of the log were lost: its outputs did not take them in time";
+    const TEXT: &str = "dropped log lines because the log outputs were too slow";
     match format {
         Format::Json => {
             format!(

@@ -17,13 +17,13 @@ const SOCKET: &str = "/run/systemd/journal/socket";
 /// A socket that can reach the journal.
 pub(super) struct Journal {
     socket: UnixDatagram,
-    /// Name of this program, by which `journalctl -t` finds its lines.
+    /// The name of this program, which `journalctl -t` uses to select the program's lines.
     identifier: String,
 }
 
 impl Journal {
     /// # Errors
-    /// One line that says why there is no journal.
+    /// A one-line message that explains why the journal is unavailable.
     pub(super) fn open() -> Result<Self, String> {
         let connected = UnixDatagram::unbound().and_then(|probe| probe.connect(SOCKET));
         let socket = connected.and_then(|()| UnixDatagram::unbound()).map_err(|error| {

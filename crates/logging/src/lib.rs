@@ -10,7 +10,8 @@
 //! - An explicit target (`target: "raft"`) becomes `logger`.
 //! - `caller` is the source file with its parent directory (`server/listen.rs:12`).
 //! - A debug-formatted list of strings becomes a JSON array.
-//! - The `fields` field holds any number of fields, already encoded as JSON, because a tracing event has at most 32.
+//! - An event can pass any number of additional fields, already encoded as JSON, in a field named `fields`. This is
+//!   needed because a tracing event has at most 32 fields.
 //!
 //! Events from third-party crates are logged only at warn level and above. Spans are not used. Unlike in etcd, errors
 //! carry no stack trace.
@@ -34,7 +35,7 @@ pub use subscriber::{LogSubscriber, Options};
 /// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
     /// Time, level, caller and message separated by tabs, fields as JSON at the end.
     Console,
@@ -71,7 +72,7 @@ impl Level {
         })
     }
 
-    /// Its name in a JSON line.
+    /// Returns the level's name as it appears in a JSON line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Debug => "debug",

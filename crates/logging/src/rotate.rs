@@ -158,8 +158,8 @@ impl Drop for RotatingFile {
     }
 }
 
-/// Creates a file with the mode, owner and group of `old`. After an error, the caller creates an ordinary file: the old
-/// mode with another owner or group would lock out the readers of the log.
+/// Creates a file with the mode, owner and group of `old`. If this fails, the caller creates a file with default
+/// permissions instead, because the old mode combined with a different owner or group would lock out the log's readers.
 fn create_like(path: &Path, old: &Metadata) -> io::Result<File> {
     if !old.is_file() {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -173,8 +173,9 @@ fn create_like(path: &Path, old: &Metadata) -> io::Result<File> {
     Ok(file)
 }
 
-/// Copies the owner, group and mode of `old`. Fails if a reader would lose access, which cannot happen to root or to a
-/// group without read permission.
+/// Copies the owner, group and mode of `old` to `file`. Fails if a reader would lose access. A failure to copy the
+/// owner is therefore ignored if the old owner is root, and a failure to copy the group is ignored if the old group had
+/// no read permission.
 fn copy_access(old: &Metadata, file: &File) -> io::Result<()> {
     let new = file.metadata()?;
     if new.gid() != old.gid()
@@ -193,7 +194,7 @@ fn copy_access(old: &Metadata, file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Earlier log files.
+/// The set of rotated log files.
 #[derive(Clone)]
 struct RotatedFiles {
     path: PathBuf,
@@ -272,7 +273,8 @@ impl RotatedFiles {
     }
 }
 
-/// Whether a text has exactly the form of [`BACKUP_TIME_FORMAT`]. The parser also takes shorter forms.
+/// Returns whether `text` has exactly the form of [`BACKUP_TIME_FORMAT`]. Parsing alone is not enough, because the
+/// parser also accepts shorter forms.
 fn is_backup_time(text: &str) -> bool {
     DateTime::strptime(BACKUP_TIME_FORMAT, text)
         .is_ok_and(|time| time.strftime(BACKUP_TIME_FORMAT).to_string() == text)

@@ -1,4 +1,4 @@
-//! Drops some lines of the log if the same message repeats often.
+//! Samples the log: drops some lines when the same message repeats often.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::Level;
 
-/// In each second, the first `INITIAL` equal lines are written, and then one in `THEREAFTER`.
+/// In each second, the first `INITIAL` lines with the same level and message are written. After that, one in every
+/// `THEREAFTER` such lines is written.
 const INITIAL: u64 = 100;
 const THEREAFTER: u64 = 100;
 const PERIOD: Duration = Duration::from_secs(1);
@@ -22,7 +23,7 @@ pub(super) struct Sampler {
 
 #[derive(Default)]
 struct Slot {
-    /// Nanoseconds since the subscriber's start.
+    /// When the current sampling period ends, in nanoseconds since the subscriber started.
     expires_at: AtomicU64,
     count: AtomicU64,
 }
@@ -33,7 +34,7 @@ impl Sampler {
         Self { slots: slots.take(SLOTS * 6).collect() }
     }
 
-    /// Whether a line is written; `now` is the time since the subscriber's start.
+    /// Returns whether a line should be written. `now` is the time since the subscriber started.
     pub(super) fn should_log(&self, level: Level, message: &str, now: Duration) -> bool {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(message) as usize % SLOTS;
         let slot = &self.slots[level as usize * SLOTS + hash];

@@ -40,7 +40,7 @@ impl LogSubscriber {
     /// Opens the outputs.
     ///
     /// # Errors
-    /// [`OutputError`] when one cannot be opened.
+    /// [`OutputError`] if an output cannot be opened.
     pub fn open(options: &Options) -> Result<Self, OutputError> {
         let open = |output| Sink::open(output, options.rotation);
         let sinks = options.outputs.iter().map(open).collect::<Result<Vec<_>, _>>()?;

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! event ──> line ──> queue ──> log writer's thread ──> every output
-//!   └── waits until its line is written, but not for long
+//!   └── the caller waits briefly for its line to be written
 //! ```
 //! An unread pipe or a hung disk can block this thread indefinitely. A caller waits at most [`WRITE_TIMEOUT`] for its
 //! line. After one such timeout, callers stop waiting until the queue has drained. A line that would grow the queue
 //! beyond [`QUEUED_BYTES_MAX`] is dropped, and the number of dropped lines is logged once the queue is empty.
 //!
-//! While the outputs keep up, a line has been written when the call returns. A fatal line explains an exit, so its
-//! caller always waits, for at most [`FLUSH_TIMEOUT`].
+//! As long as the outputs keep up, each line has been written by the time the logging call returns. A fatal line
+//! explains why the process exits, so its caller always waits, for at most [`FLUSH_TIMEOUT`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,7 +22,7 @@ use tracing::Metadata;
 use super::Level;
 use super::output::Sink;
 
-/// How long a caller waits for its line.
+/// How long a caller waits for its line to be written.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum time to wait for the queue to drain after a fatal line, or when the log is closed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);

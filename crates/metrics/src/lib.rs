@@ -67,13 +67,14 @@ impl TimedRequest {
 
 /// Client versions whose counters are cached: `unknown`, and the version of etcd's own client.
 const COMMON_VERSIONS: [&str; 2] = ["unknown", API_VERSION];
-/// Maximum number of client versions with their own label value. It exceeds the number of releases ever in use at once.
+/// Maximum number of distinct client versions that are used as label values. This is more than the number of releases
+/// that are ever in use at the same time.
 const CLIENT_VERSIONS_MAX: usize = 200;
 /// Maximum length of a client version that is used as a label value.
 const CLIENT_VERSION_BYTES_MAX: usize = 64;
 
-/// Declares [`Metrics`] from a table of `field: Type = initial value;` rows. A value may use the registry, which the
-/// first line names, and the fields above it.
+/// Declares [`Metrics`] from a table of `field: Type = initial value;` rows. The first line declares a variable for the
+/// registry. An initial value may use that variable and any field declared before it.
 macro_rules! metrics {
     ($registry:ident; $($(#[$doc:meta])* $vis:vis $field:ident: $type:ty = $value:expr;)*) => {
         /// The metrics of one member.
@@ -88,7 +89,8 @@ macro_rules! metrics {
     };
 }
 
-// The last two arguments of a histogram are its first bucket bound and the number of buckets. Each bound doubles.
+// The last two arguments of a histogram are its first bucket bound and the number of buckets. Each bound is twice the
+// previous bound.
 metrics! {
     r;
 
@@ -280,7 +282,7 @@ states! {
     fd_limit = "os_fd_limit", "Limit on the open file descriptors of this process.";
 }
 
-/// The values of counters that other crates keep, for one scrape.
+/// The values, for one scrape, of counters that are maintained by other crates.
 #[derive(Debug, Default, Clone)]
 pub struct CounterValues {
     /// Events put into watch streams.
@@ -288,7 +290,7 @@ pub struct CounterValues {
 }
 
 impl Metrics {
-    /// The metrics of this member, all at 0.
+    /// Creates the metrics of a member, with all counts at 0.
     pub fn new(member_id: u64) -> Self {
         let registry = Registry::new();
         register_constant_gauges(&registry, member_id);
@@ -300,7 +302,8 @@ impl Metrics {
         metrics
     }
 
-    /// Counts a call from a client of `version`. Clients choose that string, so the number of label values is bounded.
+    /// Counts a call from a client that reports `version`. Clients can send any string, so this method limits the
+    /// number of distinct label values.
     pub fn count_client_request(&self, is_stream: bool, version: &str) {
         let kind = usize::from(is_stream);
         match COMMON_VERSIONS.iter().position(|usual| *usual == version) {
@@ -315,7 +318,8 @@ impl Metrics {
         self.client_requests.with_label_values(&[["unary", "stream"][kind], version])
     }
 
-    /// The label value for `version`: the version itself, or `other` if it is too long or there are too many.
+    /// Returns the label value for `version`: the version itself, or `other` if the version is too long or too many
+    /// distinct versions have been seen.
     fn version_label<'a>(&self, version: &'a str) -> &'a str {
         let mut versions = self.client_versions.lock();
         let known = versions.contains(version)
@@ -351,7 +355,7 @@ impl Metrics {
         }
     }
 
-    /// An alarm was raised (+1) or cleared (-1).
+    /// Records that an alarm was raised (`change` is 1) or cleared (`change` is -1).
     pub fn count_alarm(&self, member_id: u64, kind: i32, change: f64) {
         let kind = AlarmType::try_from(kind).map_or("UNKNOWN", |kind| kind.as_str_name());
         self.alarms.with_label_values(&[format!("{member_id:x}").as_str(), kind]).add(change);

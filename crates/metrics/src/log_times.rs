@@ -1,4 +1,5 @@
-//! Tracks the current WAL latency. A histogram accumulates since startup, and never shows an fsync that hangs.
+//! Tracks the current WAL latency. A histogram cannot do this, because it accumulates samples since startup and never
+//! shows an fsync that hangs.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::recent::RecentDurations;
 
-/// The write in progress, and the last syncs.
+/// The start time of the WAL write in progress, and the durations of the most recent fsyncs.
 #[derive(Debug, Default)]
 pub struct LogTimes {
     writing_since: Mutex<Option<Instant>>,
@@ -15,7 +16,8 @@ pub struct LogTimes {
 }
 
 impl LogTimes {
-    /// Called when a write is queued, and when it starts. The earlier time counts.
+    /// Records the start of a write. This is called both when the write is queued and when it starts, and the earlier
+    /// time is used.
     pub fn begin_write(&self, now: Instant) {
         self.writing_since.lock().get_or_insert(now);
     }

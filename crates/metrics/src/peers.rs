@@ -1,4 +1,4 @@
-//! The counters of the transport under etcd's names. As in etcd, a metric appears with its first sample.
+//! Renders the peer transport's metrics under etcd's names. As in etcd, a metric is omitted until it has a sample.
 
 use std::sync::Arc;
 
@@ -52,7 +52,8 @@ pub fn render_known_peers(text: &mut String, own: u64, cluster: &Cluster) {
 
 type Pick = fn(&PeerMetrics) -> u64;
 
-/// Renders lost segments as soon as any are sent, so that a rate query includes the first loss.
+/// Renders the counts of sent and lost TCP segments. A peer's loss counter appears as soon as any segment has been
+/// sent, even if it is 0, so that a rate query includes the first loss.
 fn render_segments(text: &mut String, peers: &[(u64, Arc<PeerMetrics>)]) {
     let counters: [(&str, &str, Pick); 2] = [
         (
@@ -145,7 +146,7 @@ pub fn render(text: &mut String, own: u64, metrics: &Metrics) {
     render_snapshots(text, &RECEIVED, &receives, Some(&unknown));
 }
 
-/// Names and helps: success, failures, in flight, seconds.
+/// The names and help texts of the four snapshot metrics: successes, failures, snapshots in flight, and duration.
 type Names = [(&'static str, &'static str); 4];
 
 const SENT: Names = [

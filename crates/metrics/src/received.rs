@@ -1,7 +1,8 @@
 //! Duration metrics for received snapshots.
 //!
-//! A member restarts in-process after it receives a snapshot, which resets its other metrics. These metrics are
-//! process-wide, like all of etcd's, because they would otherwise be reset before they could be scraped.
+//! A member restarts in-process after it receives a snapshot, which resets its other metrics. The metrics in this
+//! module are process-wide, like all of etcd's metrics, so that the restart does not reset them before they are
+//! scraped.
 
 use std::sync::LazyLock;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The median of the last few durations. It shows the present state, which a histogram since the start does not.
+//! Computes the median of the last few durations. Unlike a histogram that accumulates since startup, this median
+//! reflects current conditions.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use parking_lot::Mutex;
 pub(crate) const SAMPLES_MAX: usize = 9;
 /// Minimum number of samples for a median, because a single slow sample is not significant.
 const SAMPLES_MIN: usize = 3;
-/// Older samples do not count, so that an idle member forgets a fault that has passed.
+/// Samples older than this are ignored, so that an idle member stops reporting a fault that has ended.
 pub(crate) const AGE_MAX: Duration = Duration::from_secs(20);
 
 /// The time and the value of each sample, the newest first.

@@ -1,14 +1,14 @@
 //! Decodes messages that Go's protobuf library accepts and prost refuses.
 //!
-//! etcd decodes with Go's library, which ignores a field with an unexpected wire type. prost refuses such a message. If
-//! one member could apply an entry and another could not decode it, their data would differ. So Go's rules count. When
-//! prost refuses a message, this module overwrites each field that Go ignores by an unknown field of the same length.
-//! No other length changes, and prost then reads what Go reads.
+//! etcd decodes with Go's library, which ignores a field with an unexpected wire type. prost rejects such a message. If
+//! one member could apply an entry and another could not decode it, their data would differ, so etched must follow Go's
+//! rules. When prost rejects a message, this module replaces each field that Go ignores with unknown fields of the same
+//! total length. All length prefixes therefore remain valid, and prost then decodes the same value as Go.
 //!
-//! It also overwrites two things that prost refuses inside unknown fields: nested groups, and invalid field numbers.
-//! [`crate::txn`] handles messages that are nested too deep for prost.
+//! This module also overwrites two things that prost rejects inside unknown fields: nested groups, and invalid field
+//! numbers. [`crate::txn`] handles messages that are nested too deeply for prost.
 //!
-//! Messages that prost accepts do not come here: Go accepts them too, and reads the same.
+//! Messages that prost accepts need no rewriting, because Go accepts them too and decodes the same value.
 
 use std::fmt;
 
@@ -126,8 +126,8 @@ fn packed(field: &Field, value: &[u8], wire: u64) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Overwrites `field` with zero varints in field 15, which no message decoded here uses. A field is at least two bytes
-/// long.
+/// Overwrites the encoded `field` with repetitions of field number 15, each holding the varint 0. No message decoded
+/// here uses that field number. An encoded field is always at least two bytes long.
 fn hide(field: &mut [u8]) {
     const KEY: u8 = 15 << 3;
     let odd = field.len() % 2;

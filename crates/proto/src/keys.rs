@@ -5,7 +5,8 @@ use bytes::Bytes;
 /// A range end that means "all later keys". As the start of a range, it is the smallest valid key.
 pub const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
 
-/// Returns the start of the range of all keys with a prefix. A request cannot name the empty key.
+/// Returns the start of the range of all keys with this prefix. The empty prefix maps to the smallest valid key,
+/// because a request cannot specify the empty key.
 pub fn prefix_start(prefix: &Bytes) -> Bytes {
     if prefix.is_empty() { UNBOUNDED } else { prefix.clone() }
 }

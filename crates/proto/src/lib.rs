@@ -1,11 +1,11 @@
 //! etcd's protobuf messages, one module per package, and the codec that passes stored bytes through.
 //!
-//! Owns the generated types (written by `cargo codegen` from `proto/`), responses with pre-encoded records ([`raw`]),
-//! the JSON form of etcd's gateway ([`json`]), and the cases in which Go's decoder differs from prost ([`as_go`],
-//! [`txn`]). It depends on no other part of the server.
+//! This crate contains the generated types (written by `cargo codegen` from `proto/`), responses with pre-encoded
+//! records ([`raw`]), the JSON format of etcd's gateway ([`json`]), and the handling of cases in which Go's decoder
+//! differs from prost ([`as_go`], [`txn`]). It depends on no other part of the server.
 
-// Every other server crate depends on this one or is empty on Windows, so this is the only error that a Windows build
-// shows.
+// Every other server crate either depends on this crate or is empty on Windows, so this is the only error that a
+// Windows build reports.
 #[cfg(windows)]
 compile_error!(
     "etched does not run on Windows: use WSL 2 or the container image (docs/INSTALL.md)"
@@ -26,7 +26,7 @@ generated!(
     etcdserverpb,
     /// Leases as they are stored.
     leasepb,
-    /// Changes of the cluster's own state.
+    /// Requests that change cluster-wide state, such as the cluster version.
     membershippb,
     /// Keys, values and events.
     mvccpb,

@@ -1,7 +1,7 @@
 //! Splits the URL of a member, as found in `Member.peer_urls`, into its parts.
 //!
-//! This is for code that compares or resolves URLs which were validated earlier. Three parsers validate, and they stay
-//! separate because etcd has different rules and messages for each kind of input:
+//! This module is for code that compares or resolves URLs which have already been validated. Validation is done by
+//! three separate parsers, because etcd has different rules and messages for each kind of input:
 //!
 //! - `etched_cli::urls` parses flags, and rejects whatever Go's `net/url` rejects.
 //! - `etched_transport` parses stored peer URLs, and accepts whatever some release of etcd can dial.

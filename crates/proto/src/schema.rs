@@ -1,7 +1,7 @@
 //! The schema of the compiled `.proto` files: messages, their fields, methods.
 //!
-//! The schema is read once, when it is first needed, from the descriptors that `cargo codegen` writes beside the types.
-//! Code that handles messages by their names, such as the JSON codec, needs no code for each type.
+//! The schema is loaded on first use, from the descriptors that `cargo codegen` writes next to the generated types. It
+//! lets generic code, such as the JSON codec, handle any message by name without type-specific code.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -115,12 +115,12 @@ impl Schema {
         &self.messages[id.0]
     }
 
-    /// The number of a value of an enum.
+    /// Returns the number of the enum value with this name.
     pub fn enum_number(&self, id: EnumId, name: &str) -> Option<i32> {
         self.enums[id.0].iter().find(|(known, _)| known == name).map(|(_, number)| *number)
     }
 
-    /// The name of a value of an enum.
+    /// Returns the name of the enum value with this number.
     pub fn enum_name(&self, id: EnumId, number: i32) -> Option<&str> {
         self.enums[id.0].iter().find(|(_, known)| *known == number).map(|(name, _)| name.as_str())
     }

@@ -28,7 +28,7 @@ pub fn describe(id: MessageId, wire: &[u8]) -> String {
 
 fn write_message(id: MessageId, mut wire: &[u8], nesting: usize, text: &mut String) {
     let message = Schema::get().message(id);
-    // The repeated field whose values are being written, in one pair of brackets as in etcd.
+    // The number of the repeated field that is being written. As in etcd, all its values share one pair of brackets.
     let mut open = None;
     while let Ok(Some((number, value, rest))) = next_field(wire) {
         wire = rest;

@@ -1,9 +1,10 @@
 //! Decodes transactions that are nested too deep for prost.
 //!
-//! prost accepts 100 nested messages, which are 50 nested transactions. etcd accepts as many as `--max-txn-ops` allows,
-//! up to Go's limit of 10,000 messages. So this module follows the nesting, and gives prost only the parts without
-//! transactions. This recursion needs stack, as does all code that handles the result: [`decode`] refuses messages
-//! deeper than [`DEPTH_MAX`], and the caller of [`decode_unbounded`] must provide a large stack.
+//! prost accepts 100 nested messages, which corresponds to 50 nested transactions. etcd accepts as many as
+//! `--max-txn-ops` allows, up to Go's limit of 10,000 messages. This module therefore decodes the nesting itself, and
+//! passes to prost only the parts that contain no transactions. The recursion uses stack space, as does all code that
+//! handles the result. For that reason, [`decode`] rejects messages deeper than [`DEPTH_MAX`], and the caller of
+//! [`decode_unbounded`] must provide a large stack.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
@@ -15,7 +16,7 @@ use crate::etcdserverpb::{
 };
 use crate::wire::{malformed, take_body, take_slice};
 
-/// The deepest nesting of transactions that fits on the stack of any thread. The outermost transaction counts.
+/// The maximum nesting depth of transactions, including the outermost one. This depth fits on the stack of any thread.
 pub const DEPTH_MAX: usize = 256;
 
 const COMPARE: u32 = 1;
@@ -96,11 +97,11 @@ fn decode_request(tag: u32, part: Bytes) -> Result<Request, DecodeError> {
     })
 }
 
-/// The nesting depth of a transaction, counting the outermost one, as far as the bytes can be decoded. Does not
-/// recurse into transactions.
+/// Returns the nesting depth of a transaction, including the outermost level. Stops at the first bytes that cannot be
+/// decoded. Does not recurse into transactions.
 ///
-/// It must read at least as far as [`decode_unbounded`], or deeper nesting would escape the limit and overflow the
-/// stack. So both read keys and skip fields with the same functions.
+/// This function must read at least as far as [`decode_unbounded`], or deeper nesting would escape the limit and
+/// overflow the stack. Both therefore use the same helpers to read keys and skip fields.
 pub fn depth(body: &[u8]) -> usize {
     let mut deepest = 1;
     // The unread bytes of the open messages. Transactions and operations alternate, starting with a transaction.

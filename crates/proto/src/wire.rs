@@ -27,7 +27,7 @@ impl<'a> WireValue<'a> {
         std::str::from_utf8(self.bytes()?).ok()
     }
 
-    /// An integer; protobuf writes negative ones as their two's complement.
+    /// Returns the value of a varint field as a signed integer. Protobuf encodes negative integers in two's complement.
     pub fn int(self) -> Option<i64> {
         if let Self::Varint(value) = self { Some(value.cast_signed()) } else { None }
     }

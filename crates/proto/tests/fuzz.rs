@@ -1,4 +1,4 @@
-//! Requests as clients may send them, in protobuf and in JSON.
+//! Fuzz tests for the protobuf and JSON requests that clients may send.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests are outside the lint's own exception")]
 
@@ -55,9 +55,10 @@ fn size(txn: &pb::TxnRequest) -> usize {
     1 + txn.compare.len() + inner.sum::<usize>()
 }
 
-/// A raft log entry contains the client's bytes, or their rewrite by [`as_go`]. Members that run etcd decode it by Go's
-/// more lenient rules, which is why `as_go` exists. Input that we accept must be accepted by both decoders, with the
-/// same meaning. If prost rejects the rewritten input for a reason other than depth, Go must reject it too.
+/// A raft log entry contains the client's bytes, possibly rewritten by [`as_go`]. Members that run etcd decode the
+/// entry by Go's more lenient rules, which is why `as_go` exists. Any input that etched accepts must be accepted by
+/// both decoders, with the same meaning. If prost rejects the rewritten input for a reason other than depth, Go must
+/// reject that input too.
 #[test]
 fn fuzzed_transactions_are_what_prost_decodes() {
     let seeds = [1, 2, 3, 10].map(|levels| nested(levels).encode_to_vec());

@@ -16,7 +16,8 @@ pub(crate) fn memory_limit(root: &Path) -> Option<usize> {
     let mounts = read_lossy(&root.join("proc/self/mountinfo")).ok()?;
     let limits = mounts.lines().filter_map(Mount::parse).filter_map(|mount| {
         let top = root.join(mount.point.strip_prefix("/").ok()?);
-        // A container often sees only its own cgroup, under a different name or none at all.
+        // A container often sees only its own cgroup, whose path may not start with the mount's root. In that case, use
+        // the top of the mount.
         let below = mount.group_in(&groups)?.strip_prefix(&mount.root).unwrap_or(Path::new(""));
         below.ancestors().filter_map(|group| mount.limit_in(&top.join(group))).min()
     });
@@ -31,7 +32,7 @@ pub(crate) fn read_lossy(path: &Path) -> std::io::Result<String> {
 /// A mounted cgroup hierarchy that may limit memory.
 struct Mount {
     is_version_2: bool,
-    /// The group at the top of the mount.
+    /// The cgroup that is mounted at the mount point.
     root: PathBuf,
     point: PathBuf,
 }
@@ -82,7 +83,7 @@ fn has_memory(list: &str) -> bool {
     list.split(',').any(|name| name == "memory")
 }
 
-/// The kernel writes spaces and backslashes in a path as octal numbers.
+/// Decodes a path from `mountinfo`, in which the kernel writes spaces and backslashes as octal escapes.
 fn unescape(path: &str) -> PathBuf {
     path.replace("\\040", " ").replace("\\134", "\\").into()
 }

@@ -2,12 +2,12 @@
 //! their priorities. The memory budgets are derived from these limits.
 //!
 //! ```text
-//! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed part for each use, up to a maximum──> Budgets
+//! cgroup, GOMEMLIMIT ──> Limits::memory ──a fixed fraction for each use, up to a maximum──> Budgets
 //! CPU quota, GOMAXPROCS ──> Limits::cores
 //! ```
-//! The server reads the limits with [`init_limits`]. Tools and simulations do not, so they behave the same on each
-//! machine. Each member receives its own [`Budgets`] at startup, so members in the same process never wait for each
-//! other's memory.
+//! The server reads the limits with [`init_limits`]. Tools and simulations do not read them, and so behave the same on
+//! every machine. Each member receives its own [`Budgets`] at startup, so members in the same process never wait for
+//! each other's memory.
 //!
 //! This crate does not enforce the budgets. The code that uses a budget defines what happens when it is exhausted.
 
@@ -32,7 +32,8 @@ pub use terminal::has_window;
 pub use volume::Blocks;
 
 const MIB: usize = 1 << 20;
-/// Limits below this value are treated as this value, because the largest requests have to fit.
+/// The minimum memory limit from which budgets are computed. Lower limits are raised to this value, because the budgets
+/// must have room for the largest requests.
 const LIMIT_MIN: usize = 64 * MIB;
 
 static PROCESS_LIMITS: OnceLock<Limits> = OnceLock::new();
@@ -65,7 +66,7 @@ pub struct Limits {
 pub struct Budgets {
     /// The memory limit that the budgets are derived from.
     pub limit: Option<usize>,
-    /// The limit that a single response must fit into. `GOMEMLIMIT` does not count, because etcd may exceed it.
+    /// The limit that a single response must fit into. It ignores `GOMEMLIMIT`, which etcd is allowed to exceed.
     pub hard_limit: Option<usize>,
     /// Requests that are being received or are awaiting a response.
     pub requests: usize,
@@ -81,7 +82,7 @@ pub struct Budgets {
     pub log_for_snapshot: usize,
     /// Peer messages queued for the raft thread.
     pub peer_messages: usize,
-    /// Proposals from peers that are being held back.
+    /// Proposals forwarded by peers that this member has deferred and not yet passed to raft.
     pub held_proposals: usize,
 }
 
@@ -102,7 +103,7 @@ impl Budgets {
         self.responses / 9 * 2
     }
 
-    /// The part of `responses` for responses that are sent in one piece.
+    /// The part of `responses` for responses that are not split into chunks.
     pub const fn unsent(&self) -> usize {
         self.responses / 9
     }
@@ -112,7 +113,7 @@ impl Budgets {
         self.responses / 9
     }
 
-    /// The budgets within `limit` bytes. Without a limit, each one has its maximum.
+    /// Computes the budgets for a memory limit of `limit` bytes. Without a limit, each budget has its maximum size.
     pub fn for_limit(limit: Option<usize>) -> Self {
         let share_of_limit = |count: usize| limit.map(|limit| limit.max(LIMIT_MIN) / 32 * count);
         let part =

@@ -1,4 +1,4 @@
-//! Whether a file is open anywhere else.
+//! Detects whether a file is open through any other handle or in any other process.
 //!
 //! The kernel grants a write lease on a file only if no other process or handle has the file open. This module requests
 //! a lease and releases it at once.
@@ -8,7 +8,7 @@ use std::{ffi::c_int, fs::File, io, os::fd::AsRawFd};
 
 use libc::{F_SETLEASE, F_UNLCK, F_WRLCK, SIGURG};
 
-/// Linux's value. The crate `libc` defines it for only a few architectures.
+/// Linux's value of `F_SETSIG`. The `libc` crate defines this constant for only a few architectures.
 const F_SETSIG: c_int = 10;
 
 /// Returns whether this is the only open file description of `file`.
@@ -16,8 +16,8 @@ const F_SETSIG: c_int = 10;
 /// # Errors
 /// Any I/O error. Some file systems do not support leases, and only a file's owner may take one.
 pub fn is_only_handle(file: &File) -> io::Result<bool> {
-    // The kernel sends a signal if another process opens the file between the two calls. Even an unlinked file can be
-    // opened through /proc. The default signal would kill this process, so select one that is ignored by default.
+    // The kernel sends a signal if another process opens the file while the lease is held. Even an unlinked file can be
+    // opened through /proc. The default signal would kill this process, so select a signal that is ignored by default.
     fcntl_int(file, F_SETSIG, SIGURG)?;
     match fcntl_int(file, F_SETLEASE, F_WRLCK) {
         Ok(()) => fcntl_int(file, F_SETLEASE, F_UNLCK).map(|()| true),

@@ -1,10 +1,11 @@
-//! Finds how much of a file the system's page cache can keep. A cgroup limits that cache, and `GOMEMLIMIT` does not.
+//! Estimates how much of a file fits in the operating system's page cache. A cgroup limits that cache, but `GOMEMLIMIT`
+//! does not.
 
 use std::path::Path;
 
 use crate::cgroup;
 
-/// Returns how many bytes the page cache can take without evicting anything in use, or 0 if unknown.
+/// Returns how many bytes can be added to the page cache without evicting anything in use, or 0 if unknown.
 pub fn page_cache_bytes() -> u64 {
     read(Path::new("/")).unwrap_or(0)
 }

@@ -1,7 +1,7 @@
-//! A pool of threads for blocking work. Unlike tokio's pool, it does not panic if the system refuses a thread.
+//! A pool of threads for blocking work. Unlike tokio's pool, it does not panic if the system cannot create a thread.
 //!
-//! The pool holds only a weak reference to a queued [`Task`], so a task that is dropped before it starts never runs. The
-//! queue has no limit of its own: callers limit how many tasks they submit.
+//! The pool holds only a weak reference to a queued [`Task`], so a task that is dropped before it starts never runs.
+//! The queue has no limit of its own: callers limit how many tasks they submit.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -79,7 +79,7 @@ struct State {
     queue: VecDeque<Weak<dyn Job>>,
     handles: Vec<JoinHandle<()>>,
     threads: usize,
-    /// The threads that are waiting for a task, or have been woken and not run yet.
+    /// The number of threads that are waiting for a task, or that have been woken but have not run yet.
     idle: usize,
     is_stopped: bool,
 }

@@ -1,7 +1,8 @@
 //! Lowers the priority of background threads, unless the attempt could kill the process.
 //!
-//! A systemd unit with `SystemCallFilter=~@resources` kills a process that calls `setpriority`. A process can see that it
-//! has a filter, but not what the filter forbids. The usual filters of containers allow the call.
+//! A systemd unit with `SystemCallFilter=~@resources` kills a process that calls `setpriority`. A process can detect
+//! that it runs under a seccomp filter, but not which calls the filter forbids. The default filters of containers allow
+//! the call.
 
 use std::sync::LazyLock;
 

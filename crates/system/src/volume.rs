@@ -1,7 +1,8 @@
 //! Determines how many of a volume's free blocks this process can use.
 //!
-//! ext4 reserves blocks for one user, usually root, and `statvfs` never counts them as available. The kernel also
-//! grants them to one group and to processes with `CAP_SYS_RESOURCE`. When in doubt, this module does not count them.
+//! ext4 reserves blocks for one user, usually root, and `statvfs` never reports these blocks as available. The kernel
+//! also lets one group and processes with `CAP_SYS_RESOURCE` use them. If this module cannot confirm that the process
+//! may use the reserved blocks, it treats them as unavailable.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,7 +12,7 @@ use std::sync::{Mutex, PoisonError};
 use crate::cgroup::read_lossy;
 
 const CAP_SYS_RESOURCE: u64 = 1 << 24;
-/// ext4 keeps a fiftieth of the device for itself, up to this many blocks. They are reported as free.
+/// ext4 reserves 2% of the device for internal use, up to this many blocks. These blocks are still reported as free.
 const INTERNAL_BLOCKS_MAX: u64 = 4096;
 /// Divisor for estimating ext4's internal blocks. It is below 50 because the reported size excludes the journal and
 /// inodes.
@@ -66,7 +67,7 @@ fn ext4_options(mounts: &str, device: u64) -> Option<&str> {
 }
 
 fn is_privileged(options: &str, status: &str, uid_map: &str) -> bool {
-    // The root of a user namespace has no privileges on the volume.
+    // The root user of a user namespace has no privileges on the volume.
     if !uid_map.is_empty() && !uid_map.split_whitespace().eq(["0", "0", "4294967295"]) {
         return false;
     }

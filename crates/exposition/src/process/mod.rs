@@ -4,17 +4,17 @@ mod portable;
 
 use crate::Family;
 
-/// Clock ticks of `/proc/<pid>/stat` in a second; fixed by the kernel's interface.
+/// The number of clock ticks per second in `/proc/<pid>/stat`. The kernel's interface fixes this value.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// What this process uses. Values that cannot be read are 0.
+/// The resource usage of this process. Values that cannot be read are 0.
 #[derive(Debug, Default)]
 pub struct Process {
     /// Resident memory in bytes.
     pub resident: f64,
-    /// Open files.
+    /// The number of open file descriptors.
     pub open_fds: f64,
-    /// The limit of open files.
+    /// The limit on open file descriptors.
     pub max_fds: f64,
     cpu_seconds: f64,
     virtual_memory: f64,
@@ -25,13 +25,13 @@ pub struct Process {
 }
 
 impl Process {
-    /// The present values.
+    /// Reads the current values.
     pub fn observe() -> Self {
         if !cfg!(target_os = "linux") {
             return portable::observe();
         }
         let stat = read("/proc/self/stat");
-        // The name of the command may have spaces, so fields are counted after its closing bracket.
+        // The command name may contain spaces, so fields are counted from the parenthesis that ends the name.
         let fields: Vec<f64> = stat
             .rsplit_once(") ")
             .map(|(_, rest)| rest.split(' ').map(|field| field.parse().unwrap_or(0.0)).collect())

@@ -1,4 +1,4 @@
-//! The data about this process on a system without `/proc`, such as macOS. It has no counters of network bytes.
+//! Reads process metrics on systems without `/proc`, such as macOS. Network byte counts are not available there.
 
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};

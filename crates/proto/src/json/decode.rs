@@ -1,4 +1,4 @@
-//! Converts JSON to the encoded message.
+//! Converts JSON to protobuf wire format.
 
 use std::borrow::Cow;
 
@@ -42,7 +42,7 @@ enum FieldPosition {
     Packed,
 }
 
-/// Bit sets of the fields and oneofs of a message that have been read.
+/// Bit sets that record which fields and oneofs of a message have been read.
 #[derive(Default)]
 struct SeenFields {
     fields: u64,

@@ -1,7 +1,7 @@
 //! Converts encoded messages to JSON.
 //!
 //! Fields are written in wire order, which is also the order of the `.proto` file (a test in [`crate::schema`] checks
-//! this). So a large message can be pushed in chunks, and only its one incomplete field is buffered.
+//! this). A large message can therefore be pushed in chunks, and the encoder buffers at most one incomplete field.
 
 use bytes::Buf;
 use prost::encoding::decode_varint;
@@ -37,7 +37,7 @@ impl Encoder {
         Self { object: ObjectWriter::new(id, style, 0), rest: Vec::new() }
     }
 
-    /// Writes names in lowerCamelCase, as Go does for logs, instead of those in the `.proto` files.
+    /// Writes field names in lowerCamelCase, as Go does for logs, instead of the names in the `.proto` files.
     #[must_use]
     pub fn in_camel_case(mut self) -> Self {
         self.object.style.camel_case = true;

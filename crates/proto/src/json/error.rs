@@ -45,7 +45,7 @@ pub enum Problem {
     Value {
         /// Type of the field.
         kind: &'static str,
-        /// Its name in JSON.
+        /// The field's JSON name.
         field: String,
         /// The value's text.
         text: String,

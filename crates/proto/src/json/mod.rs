@@ -1,8 +1,8 @@
 //! Converts messages to and from JSON in the same way as etcd's gateway.
 //!
 //! ```text
-//! bytes of a client ──Scanner──> one JSON value ──decode──> the message as it is on the wire
-//! the message on the wire, in pieces if it is large ──Encoder──> JSON
+//! bytes from a client ──Scanner──> one JSON value ──decode──> message in protobuf wire format
+//! message in protobuf wire format, in chunks if it is large ──Encoder──> JSON
 //! ```
 //! Both directions are driven by the [`crate::schema`] and work on the wire format, not on the generated types, so a
 //! new message needs no code here. Decoding and its error texts follow Go's protojson, with unknown fields discarded.
@@ -26,6 +26,6 @@ pub(crate) use encode::{FieldValue, next_field};
 pub use error::{Error, Problem};
 pub use scan::Scanner;
 
-/// The deepest nesting of messages that is decoded or encoded. Only transactions nest, with two messages for each
-/// level, and the server's limit for them is lower.
+/// Maximum nesting depth of messages that are decoded or encoded. Only transactions nest, and each transaction level
+/// uses two message levels. The server's limit on nested transactions is lower than this limit.
 const NESTING_MAX: usize = 600;

@@ -1,10 +1,10 @@
 //! Finds the end of each JSON value in a byte stream. Error messages match those of Go's decoder.
 //!
 //! ```text
-//! bytes as they come ──> Scanner: one state, a stack of open containers ──> where the value ends
+//! incoming bytes ──> Scanner (current state, stack of open containers) ──> offset at which the value ends
 //! ```
-//! The scanner stores one byte per open array or object and nothing else, so the caller can stop at any limit. It
-//! accepts valid JSON only, except for the contents of strings, which the decoder checks.
+//! The scanner stores one byte per open array or object and does not buffer the input, so the caller can enforce any
+//! size limit. The scanner accepts only valid JSON, but leaves checking the contents of strings to the decoder.
 
 use super::Error;
 

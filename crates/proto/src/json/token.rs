@@ -1,7 +1,7 @@
 //! Splits JSON into tokens.
 //!
-//! [`super::Scanner`] has checked the text before. So commas and colons are skipped like spaces, and only the contents
-//! of strings are checked here.
+//! The text must already have been validated by [`super::Scanner`]. The tokenizer therefore skips commas and colons
+//! like whitespace, and checks only the contents of strings.
 
 use std::borrow::Cow;
 
