@@ -239,7 +239,7 @@ func TestAFullMemberWarnsAndSaysWhatToDo(t *testing.T) {
 	})
 	Eventually(t, "the warning", func() bool { return len(server.Lines("alarm NOSPACE")) == 1 })
 	line := server.Lines("alarm NOSPACE")[0]
-	for _, word := range []string{"etcdctl compact", "etcdctl defrag", "etcdctl alarm disarm"} {
+	for _, word := range []string{"=MEMBER_URL etcdctl compact", "=MEMBER_URL etcdctl defrag", "=MEMBER_URL etcdctl alarm disarm"} {
 		if line.Text("level") != "warn" || !strings.Contains(line.Text("what-to-do"), word) {
 			t.Errorf("no %q in %v", word, line)
 		}

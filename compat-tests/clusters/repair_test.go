@@ -254,7 +254,8 @@ func TestWithoutTheSettingADamagedLogEndsTheMemberWithTheCommands(t *testing.T) 
 	victim.Stop(t)
 	flip(t, lastSegment(t, victim), "a-key-to-find")
 	log := victim.Refused(t)
-	require.Contains(t, log, fmt.Sprintf("etcdctl member remove %x --endpoints=MEMBER_URL, etcdctl member add m0 --peer-urls %s --endpoints=MEMBER_URL",
+	require.Contains(t, log, fmt.Sprintf("ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove %x, "+
+		"ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add m0 --peer-urls %s",
 		own, victim.PeerURL()))
 	require.Contains(t, log, "AutoJoin=true")
 	require.Contains(t, victim.Refused(t, autoJoin), "No other member can repair this one")

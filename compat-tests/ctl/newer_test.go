@@ -80,7 +80,7 @@ func TestALargerClusterOfANewerEtcdIsTakenOverAfterADowngrade(t *testing.T) {
 	Seed(from)
 	before, _ := harness.State(t, c.Members[0])
 	c.Members[2].Stop(t)
-	checked(t, c.Members[2].DataDir, "its cluster has version 3.8.0", "run `etcdctl downgrade enable 3.7 --endpoints=MEMBER_URL`")
+	checked(t, c.Members[2].DataDir, "its cluster has version 3.8.0", "run `ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl downgrade enable 3.7`")
 	c.Members[2].Restart(t)
 
 	from.Must("downgrade", "enable", "3.7")

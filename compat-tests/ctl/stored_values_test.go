@@ -78,7 +78,7 @@ func TestUnusualValuesThatEtcdHasStoredPreventNoStart(t *testing.T) {
 	server.Kill()
 	server.Restart(t)
 	requireKey(t, server, "a")
-	require.Regexp(t, "ignored an invalid peer URL.* --endpoints=MEMBER_URL", server.Log())
+	require.Regexp(t, "ignored an invalid peer URL.* ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member update", server.Log())
 	c := caseOn(t, server)
 	got := harness.Call(c.Case, c.Cluster.MemberList, &pb.MemberListRequest{}).Members
 	require.Len(t, got, len(want))

@@ -193,10 +193,10 @@ groups:
         annotations:
           summary: Member {{ $labels.instance }} is rejecting writes.
           description: >-
-            The NOSPACE alarm is probably active. Check with `etcdctl --endpoints=MEMBER_URL alarm list`, and free some
-            space. etched then clears the alarm automatically; on etcd, run
-            `etcdctl --endpoints=MEMBER_URL alarm disarm`. If no alarm is active, the member is receiving too many
-            requests.
+            The NOSPACE alarm is probably active. Check with `ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl alarm list`, and
+            free some space. etched then clears the alarm automatically; on etcd, run
+            `ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl alarm disarm`. If no alarm is active, the member is receiving too
+            many requests.
           runbook: docs/TROUBLESHOOTING.md#nospace
 
       - alert: EtcdDiskFull

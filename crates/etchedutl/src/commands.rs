@@ -123,7 +123,8 @@ pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     if command.name() == SNAPSHOT.name()
         && given.positionals.first().is_some_and(|word| word == "save")
     {
-        let text = "nothing was saved: use etcdctl snapshot save FILE --endpoints=MEMBER_URL, or etchedutl backup run";
+        let text = "nothing was saved: use ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl snapshot save FILE, or etchedutl \
+                    backup run";
         return Err(Failure::Failed(text.to_owned()));
     }
     match command.name() {
@@ -218,8 +219,9 @@ fn status(given: &ParsedArguments) -> Result<String, Failure> {
         let mut text = error.to_string();
         // Inspect only regular files, because reopening a pipe would block.
         if Path::new(path).is_file() && Offline::is_store(Path::new(path)).unwrap_or(false) {
-            text += "\nThis is the store of an etched member, not a snapshot. Save a snapshot with \"etcdctl snapshot save \
-                     FILE --endpoints=MEMBER_URL\", or check the store of a stopped member with \"etchedutl hashkv\".";
+            text += "\nThis is the store of an etched member, not a snapshot. Save a snapshot with \
+                     \"ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl snapshot save FILE\", or check the store of a stopped \
+                     member with \"etchedutl hashkv\".";
         }
         Failure::Failed(text)
     };

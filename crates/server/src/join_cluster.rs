@@ -29,8 +29,9 @@ pub(crate) fn warn_if_peer_urls_differ(member: &MemberState) {
         "initial-advertise-peer-urls" = given,
         "stored-peer-urls" = stored.join(","),
         "what-to-do" = format!(
-            "while the cluster has a quorum, run etcdctl member update {id:x} --peer-urls {given} \
-             --endpoints=MEMBER_URL. If the addresses of most members have changed, make a new cluster from their data with etchedutl recover"
+            "while the cluster has a quorum, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member update {id:x} \
+             --peer-urls {given}. If the addresses of most members have changed, make a new cluster from their data \
+             with etchedutl recover"
         ),
         "the peer URLs in the flags are ignored; other members use the stored ones"
     );
@@ -42,9 +43,9 @@ pub(crate) fn warn_if_separate_cluster(member: &MemberState) {
         let listed = member.config.initial_cluster.len();
         tracing::warn!(
             "what-to-do" = "choose the machine whose data you want to keep. For each other machine in turn: stop its \
-                server, run etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL against the chosen \
-                machine, move the stopped server's data directory aside, and start that server with the settings that \
-                the command prints",
+                server, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add NAME --peer-urls PEER_URL against the \
+                chosen machine, move the stopped server's data directory aside, and start that server with the \
+                settings that the command prints",
             "--initial-cluster names {listed} members, but is ignored: this data directory is a cluster of its own"
         );
     }

@@ -71,8 +71,8 @@ fn member_lockouts<'a>(config: &Config, members: impl Iterator<Item = &'a Member
         .filter_map(|member| member.peer_urls.first())
         .map(|url| {
             format!(
-                "TLS for members: the host of {url:?} is not a valid DNS name. etcd accepts that; \
-                 change the URL with etcdctl member update ID --peer-urls PEER_URL --endpoints=MEMBER_URL before the move"
+                "TLS for members: the host of {url:?} is not a valid DNS name. etcd accepts that; change the URL with \
+                 ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member update ID --peer-urls PEER_URL before the move"
             )
         })
         .collect();

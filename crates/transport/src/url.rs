@@ -106,8 +106,8 @@ impl PeerUrl {
                 Err(error) => tracing::warn!(
                     "remote-peer-id" = %format!("{id:x}"),
                     %error,
-                    "ignored an invalid peer URL; correct it with etcdctl member update {id:x} --peer-urls PEER_URL \
-                     --endpoints=MEMBER_URL"
+                    "ignored an invalid peer URL; correct it with ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member update \
+                     {id:x} --peer-urls PEER_URL"
                 ),
             }
         }

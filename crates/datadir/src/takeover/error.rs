@@ -51,9 +51,9 @@ pub enum TakeOverError {
     },
     /// The cluster version is too new, and cannot be lowered because the cluster has other members.
     #[error(
-        "its cluster has version {version}, and etched can only be a member of a cluster of version {OWN} or lower: start \
-         etcd again, run `etcdctl downgrade enable {} --endpoints=MEMBER_URL`, and stop etcd when \
-         `etcdctl endpoint status --endpoints=MEMBER_URL` shows storage version {OWN}", OWN.short()
+        "its cluster has version {version}, and etched can only be a member of a cluster of version {OWN} or lower: \
+         start etcd again, run `ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl downgrade enable {}`, and stop etcd when \
+         `ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl endpoint status` shows storage version {OWN}", OWN.short()
     )]
     NewerCluster {
         /// The cluster version.

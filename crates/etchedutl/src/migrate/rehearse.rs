@@ -195,7 +195,9 @@ impl Report {
             file => format!(" --settings {file}"),
         };
         vec![
-            format!("etcdctl snapshot save before.db --endpoints=MEMBER_URL    # then stop {stop}"),
+            format!(
+                "ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl snapshot save before.db    # then stop {stop}"
+            ),
             format!("etchedutl migrate{settings} --check --data-dir {dir}"),
             start,
             format!("etchedutl {back}    # only to go back"),

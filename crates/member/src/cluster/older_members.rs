@@ -119,8 +119,8 @@ impl MemberState {
                     tracing::error!(
                         index = entry.index,
                         request = request.name(),
-                        "refused a change of users or roles that etcd 3.5 may have applied without permission; compare \
-                         `etcdctl auth status --endpoints=MEMBER_URL` of all members"
+                        "refused a change of users or roles that etcd 3.5 may have applied without permission; \
+                         compare `ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl auth status` of all members"
                     );
                 }
                 false

@@ -12,13 +12,14 @@ use tracing::dispatcher::{self, Dispatch};
 use crate::state::member::MemberState;
 
 // Logged commands contain an endpoint placeholder. Without it, a pasted command would act on whichever cluster the
-// operator's shell is configured for.
-const NOSPACE_ADVICE: &str = "raise --quota-backend-bytes, or make space on a full disk, or delete keys and discard old \
-                              revisions for good with etcdctl compact REVISION --endpoints=MEMBER_URL. Only if the alarm then \
-                              stays, run etcdctl defrag --endpoints=MEMBER_URL and etcdctl alarm disarm --endpoints=MEMBER_URL";
-const CORRUPT_ADVICE: &str = "compare the members (etcdctl endpoint hashkv --rev REVISION --endpoints=MEMBER_URLS), \
-                              remove the one that differs, run etcdctl alarm disarm --endpoints=MEMBER_URL, then add that \
-                              member again with an empty data directory";
+// operator's shell is configured for. They set the variable, because etcdctl rejects `--endpoints` if it is exported.
+const NOSPACE_ADVICE: &str = "raise --quota-backend-bytes, or make space on a full disk, or delete keys and discard \
+                              old revisions for good with ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl compact REVISION. Only \
+                              if the alarm then stays, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl defrag and \
+                              ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl alarm disarm";
+const CORRUPT_ADVICE: &str = "compare the members (ETCDCTL_ENDPOINTS=MEMBER_URLS etcdctl endpoint hashkv --rev \
+                              REVISION), remove the one that differs, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl alarm \
+                              disarm, then add that member again with an empty data directory";
 
 /// Runs `work` without logging.
 pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {

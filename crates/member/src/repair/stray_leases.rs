@@ -49,7 +49,8 @@ impl StrayLeases {
         {
             tracing::warn!(
                 "peer-id" = format!("{id:x}"),
-                "what-to-do" = "compare `etcdctl lease list --endpoints=MEMBER_URL` of each member, and revoke the leases without keys that only some have",
+                "what-to-do" = "compare `ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl lease list` of each member, and revoke \
+                                the leases without keys that only some have",
                 "another member has different leases"
             );
         }

@@ -118,7 +118,12 @@ async fn only_members_of_the_same_log_are_asked_for_their_store() {
         ),
         (DamageKind::Store, |view| view.cluster_id += view.member_id - 2, &[2], "not now"),
         (DamageKind::Store, |view| view.cluster_id += 1, &[], HOPELESS),
-        (DamageKind::Store, |view| view.sends_store = false, &[], "member remove 1 --endpoints"),
+        (
+            DamageKind::Store,
+            |view| view.sends_store = false,
+            &[],
+            "=MEMBER_URL etcdctl member remove 1,",
+        ),
         (DamageKind::Store, RESTORED, &[], OTHER_HISTORY),
         (
             DamageKind::Store,

@@ -585,7 +585,7 @@ fn set_version(ver: &str) -> Bytes {
 fn a_directory_of_a_newer_cluster_is_refused() {
     let etcds = Etcds::new();
     for (ver, words) in [
-        ("3.8.0", "run `etcdctl downgrade enable 3.7 --endpoints=MEMBER_URL`"),
+        ("3.8.0", "run `ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl downgrade enable 3.7`"),
         ("3.9.0", "server version is lower than determined cluster version"),
         ("x", "cluster version \"x\" is none"),
     ] {

@@ -107,8 +107,9 @@ pub(crate) fn marker_message(dir: &Path) -> String {
 /// member, and is `None` if they were not queried.
 pub(crate) fn advice(member: u64, has_quorum: Option<bool>) -> String {
     let replace = format!(
-        "replace the member: etcdctl member remove {member:x} --endpoints=MEMBER_URL, delete its data directory, \
-         etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL, and start it with --initial-cluster-state existing"
+        "replace the member: ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove {member:x}, delete its data \
+         directory, ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add NAME --peer-urls PEER_URL, and start it with \
+         --initial-cluster-state existing"
     );
     let recover = "start the stopped members. If there is still no quorum, stop all members, and run etchedutl \
                    recover on all their data directories";

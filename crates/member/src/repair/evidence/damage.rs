@@ -148,9 +148,9 @@ impl Damage {
         let urls = config.advertise_peer_urls.join(",");
         format!(
             "{reason}. If the other members cannot form a quorum without this one, stop them, and run etchedutl \
-             recover on their data directories. Otherwise replace this member: etcdctl member remove {id} \
-             --endpoints=MEMBER_URL, etcdctl member add {name} --peer-urls {urls} --endpoints=MEMBER_URL, move {dir} \
-             away, and start it with --initial-cluster-state existing{gate}"
+             recover on their data directories. Otherwise replace this member: ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl \
+             member remove {id}, ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add {name} --peer-urls {urls}, move \
+             {dir} away, and start it with --initial-cluster-state existing{gate}"
         )
     }
 }

@@ -39,8 +39,8 @@ pub enum Refusal {
     #[error("the alarm CORRUPT is raised, so the other members may have wrong data")]
     Corrupt,
     #[error(
-        "member {id:x} ({name}) has the peer URLs {urls}. If it is gone for good, run etcdctl member remove {id:x} \
-         --endpoints=MEMBER_URL"
+        "member {id:x} ({name}) has the peer URLs {urls}. If it is gone for good, run ETCDCTL_ENDPOINTS=MEMBER_URL \
+         etcdctl member remove {id:x}"
     )]
     OtherUrls { id: u64, name: String, urls: String },
     #[error("a process of member {0:x} is still connected")]
@@ -48,20 +48,20 @@ pub enum Refusal {
     #[error("another member is a learner, and --max-learners allows no more")]
     TooManyLearners,
     #[error(
-        "an operator has removed the member at {0}. To let it join again, run etcdctl member add NAME --learner --peer-urls {0} \
-         --endpoints=MEMBER_URL"
+        "an operator has removed the member at {0}. To let it join again, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl \
+         member add NAME --learner --peer-urls {0}"
     )]
     RemovedByOperator(String),
     #[error(
-        "this member was replaced {REPAIRS_MAX} times within a day. Check that its volume keeps its data, and then run \
-         etcdctl member remove {0:x} --endpoints=MEMBER_URL, and etcdctl member add NAME --peer-urls PEER_URL \
-         --endpoints=MEMBER_URL"
+        "this member was replaced {REPAIRS_MAX} times within a day. Check that its volume keeps its data, and then \
+         run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove {0:x}, and ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl \
+         member add NAME --peer-urls PEER_URL"
     )]
     ReplacedTooOften(u64),
     #[error(
-        "too many members have started without their WALs within a day. Check --data-dir, --wal-dir and the mounts. If the \
-         data are really lost, run etcdctl member remove {0:x} --endpoints=MEMBER_URL and etcdctl member add NAME \
-         --peer-urls PEER_URL --endpoints=MEMBER_URL, or set the gate AlwaysJoin"
+        "too many members have started without their WALs within a day. Check --data-dir, --wal-dir and the mounts. \
+         If the data are really lost, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove {0:x} and \
+         ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add NAME --peer-urls PEER_URL, or set the gate AlwaysJoin"
     )]
     TooManyWithoutLog(u64),
     /// A membership change was rejected with one of etcd's errors, or the member is stopping.

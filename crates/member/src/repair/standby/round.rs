@@ -101,10 +101,10 @@ impl Step {
             if survey.has_quorum() { "" } else { "start them until they have a quorum, and " };
         let advice = format!(
             "during a restore or a rollback, continue until it is complete on all members. Otherwise decide which \
-             side has the right data. If the others are right, {first}replace this member: etcdctl member remove ID \
-             --endpoints=MEMBER_URL, etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL, move {dir} \
-             away, and start it with --initial-cluster-state existing. If this one is right, stop all members, and \
-             run etchedutl recover on {dir}"
+             side has the right data. If the others are right, {first}replace this member: \
+             ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove ID, ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add \
+             NAME --peer-urls PEER_URL, move {dir} away, and start it with --initial-cluster-state existing. If this \
+             one is right, stop all members, and run etchedutl recover on {dir}"
         );
         Self::Wait(Wait {
             reason: WaitReason::OtherHistory,

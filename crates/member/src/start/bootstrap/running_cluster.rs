@@ -61,11 +61,11 @@ fn refuse_bootstrapped(config: &Config, own: u64, existing: &[Member]) -> Result
             "With --feature-gates=AutoJoin=true on all members, the replacement is automatic"
         };
         let text = format!(
-            "member {own:x} has already been bootstrapped: the cluster knows this member, but its data is missing. Either \
-             restore the data (check --data-dir, --wal-dir and the mounts), or replace the member: remove it \
-             (etcdctl member remove {own:x} --endpoints=MEMBER_URL), add it again \
-             (etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL), move its data directory away, and \
-             start it with --initial-cluster-state=existing. {hint}"
+            "member {own:x} has already been bootstrapped: the cluster knows this member, but its data is missing. \
+             Either restore the data (check --data-dir, --wal-dir and the mounts), or replace the member: remove it \
+             (ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove {own:x}), add it again (ETCDCTL_ENDPOINTS=MEMBER_URL \
+             etcdctl member add NAME --peer-urls PEER_URL), move its data directory away, and start it with \
+             --initial-cluster-state=existing. {hint}"
         );
         return Err(StartError::Bootstrap(text));
     }
@@ -97,7 +97,7 @@ fn refuse_second_cluster(
         return Ok(());
     }
     let text = "another cluster already runs at the URLs in --initial-cluster. To join it, add this member \
-                (etcdctl member add NAME --peer-urls PEER_URL --endpoints=MEMBER_URL) and start it with \
+                (ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add NAME --peer-urls PEER_URL) and start it with \
                 --initial-cluster-state=existing";
     Err(StartError::Bootstrap(text.to_owned()))
 }

@@ -21,8 +21,8 @@ const GATE: Gate = Gate::CompactNearQuota;
 const STEPS: u64 = 8;
 /// For this long after a compaction, the store is assumed to be compacted regularly.
 const COMPACTED_RECENTLY: Duration = Duration::from_hours(24);
-const WHAT_TO_DO: &str = "set --auto-compaction-retention, for example to 8h, or regularly discard old revisions for good \
-                          with etcdctl compact REVISION --endpoints=MEMBER_URL";
+const WHAT_TO_DO: &str = "set --auto-compaction-retention, for example to 8h, or regularly discard old revisions for \
+                          good with ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl compact REVISION";
 
 /// Decides when to warn.
 #[derive(Debug)]
