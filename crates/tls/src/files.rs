@@ -102,9 +102,9 @@ pub(crate) fn load_key_pair(
     if chain.is_empty() {
         return Err(refused("failed to find any PEM data in certificate input"));
     }
+    let text = read(key)?;
     // The parser's error is dropped, because no part of a key may reach a log.
-    let secret = PrivateKeyDer::from_pem_slice(&read(key)?)
-        .map_err(|_| refused("failed to find any PEM data in key input"))?;
+    let secret = PrivateKeyDer::from_pem_slice(&text).map_err(|_| refused(why_no_key(&text)))?;
     let load = provider.key_provider.load_private_key(secret);
     let key = load.map_err(|_| refused(&why_unsupported(&chain[0])))?;
     let leaf =
@@ -114,6 +114,20 @@ pub(crate) fn load_key_pair(
         return Err(refused("private key does not match public key"));
     }
     Ok(KeyPair { certified: Arc::new(CertifiedKey::new(chain, key)), broken_blocks })
+}
+
+/// Explains why PEM text has no readable private key. The explanations are constants, so they cannot reveal a key.
+fn why_no_key(text: &[u8]) -> &'static str {
+    let text = String::from_utf8_lossy(text);
+    if text.contains("-----BEGIN ENCRYPTED PRIVATE KEY-----")
+        || text.contains("Proc-Type: 4,ENCRYPTED")
+    {
+        "the private key is encrypted; decrypt it with openssl pkey"
+    } else if text.contains("-----BEGIN CERTIFICATE-----") && !text.contains("PRIVATE KEY-----") {
+        "found a certificate rather than a key in the PEM for the private key"
+    } else {
+        "failed to find any PEM data in key input"
+    }
 }
 
 /// Explains why the private key for this certificate cannot be loaded. The explanation is derived only from the
@@ -142,5 +156,26 @@ mod tests {
             assert_eq!(key_from_pem(text.as_bytes()), Some(vec![0, 1, 2, 3, 4, 5]), "{text:?}");
         }
         assert_eq!(key_from_pem(b"AAECAwQF"), None);
+    }
+
+    #[test]
+    fn a_key_file_without_a_readable_key_is_explained() {
+        let block = |label: &str, body: &str| {
+            format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----\n")
+        };
+        let certificate = block("CERTIFICATE", "AAEC");
+        let encrypted = block("ENCRYPTED PRIVATE KEY", "AAEC");
+        let headers = "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\nAAEC";
+        for (text, wanted) in [
+            (format!("{certificate}{encrypted}"), "is encrypted"),
+            (encrypted, "is encrypted"),
+            (block("RSA PRIVATE KEY", headers), "is encrypted"),
+            (format!("{certificate}{}", block("PRIVATE KEY", "!!!!")), "any PEM data"),
+            (certificate, "a certificate rather than a key"),
+            (String::new(), "any PEM data"),
+        ] {
+            assert!(PrivateKeyDer::from_pem_slice(text.as_bytes()).is_err(), "{text}");
+            assert!(why_no_key(text.as_bytes()).contains(wanted), "{text}");
+        }
     }
 }
