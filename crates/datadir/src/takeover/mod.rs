@@ -75,7 +75,7 @@ pub type TakenOver<F> = (LockedDatabase<F>, Option<PreparedIndex>);
 ///
 /// # Errors
 /// After [`StartError::TakeOver`], the directory is unchanged. After [`StartError::TakenOver`], it is converted, but a
-/// power failure may undo that.
+/// power failure may undo that. [`StartError::Io`] means that the database cannot be opened to detect its format.
 pub fn take_over<D: Disk>(
     disk: &D,
     paths: &Paths,
@@ -85,7 +85,16 @@ pub fn take_over<D: Disk>(
     let progress = &Progress::default();
     let conversion = Conversion { disk, paths, learners_max, progress, began: Instant::now() };
     let dir = paths.member.parent().unwrap_or(&paths.member).to_owned();
-    conversion.run(open).map_err(|reason| match reason {
+    let converted = match conversion.is_bbolt() {
+        Ok(true) => conversion.run(open),
+        Ok(false) => Ok(None),
+        // The format is still unknown, so the error must not claim that the directory is etcd's.
+        Err(TakeOverError::Io { action: "open", path, source }) => {
+            return Err(StartError::Io { action: format!("open {}", path.display()), source });
+        }
+        Err(reason) => Err(reason),
+    };
+    converted.map_err(|reason| match reason {
         TakeOverError::NotSynced(source) => StartError::TakenOver { dir, source },
         reason => StartError::TakeOver { dir, reason: Box::new(reason) },
     })
@@ -159,9 +168,6 @@ struct Conversion<'s, D> {
 
 impl<D: Disk> Conversion<'_, D> {
     fn run(&self, open: &OpenStore<'_>) -> Result<Option<TakenOver<D::File>>, TakeOverError> {
-        if !self.is_bbolt()? {
-            return Ok(None);
-        }
         let file = {
             // Hold the WAL lock, so that another conversion cannot replace the database after this process has opened
             // the file but before it has locked the file.

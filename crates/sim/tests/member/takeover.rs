@@ -359,6 +359,16 @@ fn a_switch_that_fails_keeps_the_second_name_for_the_next_one() {
 }
 
 #[test]
+fn a_database_that_cannot_be_opened_is_not_called_etcds() {
+    // No path below a device can be opened, even by root.
+    let paths = Config { data_dir: "/dev/null".into(), ..config() }.paths();
+    let disk = Etcds::new().lay();
+    let taken = take_over(&etched_wal::disk::RealDisk, &paths, 1, &|path, _| open(&disk, path));
+    let error = taken.map(|_| ()).expect_err("not a directory").to_string();
+    assert!(error.starts_with("cannot open /dev/null/member/snap/db: "), "{error}");
+}
+
+#[test]
 fn a_name_that_another_database_has_is_left_to_it() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
