@@ -8,10 +8,19 @@ use etched_datadir::takeover::error::TakeOverError;
 use etched_wal::disk::Disk as _;
 use rustix::io::Errno;
 
-use super::fake_peers::damage;
+use super::fake_peers::{config, damage};
 use super::stopped::{OLD_STORE, Stopped};
 use crate::repair::evidence::damage::{Damage, DamageKind};
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
+
+#[test]
+fn a_single_server_is_told_how_to_recover_its_data() {
+    for kind in DamageKind::ALL {
+        let advice = damage(kind).with_advice(&config(&[]), false, None);
+        assert_eq!(advice.contains("--without-log"), kind == DamageKind::Member, "{advice}");
+        assert!(advice.contains("--bump-revision 1000000000 --mark-compacted"), "{advice}");
+    }
+}
 
 #[test]
 fn only_errors_that_prove_damage_cause_a_repair() {

@@ -131,10 +131,20 @@ impl Damage {
         let reason = &self.reason;
         let dir = config.data_dir.display();
         if !has_others {
+            // `Member` also covers the loss of both the WAL and the database, so this advice is conditional.
+            let salvage = match self.kind {
+                DamageKind::Member => format!(
+                    " If only the WAL is lost, you can recover the database without the last few minutes of writes: \
+                     etchedutl recover {dir} --without-log --apply --data-dir NEW_DIR."
+                ),
+                DamageKind::Store | DamageKind::Divergence => String::new(),
+            };
             return format!(
-                "{reason}. First check that the right volumes are mounted. A single server cannot repair itself. If \
-                 the data is lost, move {dir} away, and restore a snapshot or a backup: etchedutl snapshot restore \
-                 FILE --data-dir {dir}, or etchedutl backup restore --from PLACE --data-dir {dir}"
+                "{reason}. First check that the right volumes are mounted. A single server cannot repair \
+                 itself.{salvage} If the data is lost, move {dir} away, and restore a snapshot or a backup: etchedutl \
+                 snapshot restore FILE --data-dir {dir}, or etchedutl backup restore --from PLACE --data-dir {dir}. \
+                 Add --bump-revision 1000000000 --mark-compacted to either restore command, because clients may \
+                 remember later revisions"
             );
         }
         let gate = match self.kind {
