@@ -31,7 +31,8 @@ pub(super) fn run(given: &ParsedArguments, dir: &str, release: Release) -> Resul
     match (done.map_err(|error| failed(restore::export_message(&error)))?, format) {
         (InPlaceOutcome::NeedsAllStopped, _) => Err(failed(format!(
             "the version of the cluster is too high for {release}. Stop ALL members, and then convert each with \
-             --all-stopped. The directory has not changed"
+             --all-stopped. Alternatively, specify the cluster's own version in --to, which needs no outage. The \
+             directory has not changed"
         ))),
         (done, Format::Json) => {
             let report =
