@@ -332,6 +332,8 @@ fn the_limits_and_settings_of_a_member_are_reported() {
         assert_eq!(found(&report), finding, "{metrics}");
         assert_eq!(notes(&report), Vec::from_iter(note), "{metrics}");
     }
+    let report = with_third(serving(3, &setting("initial-advertise-peer-urls")));
+    assert!(report.notes[0].advice.contains("etcdctl member update"));
 }
 
 #[test]

@@ -204,8 +204,11 @@ fn setting(facts: &Facts<'_>, member: &Member, name: &str) -> Option<Finding> {
             .evidence("It runs with --unsafe-no-fsync."),
         _ => return None,
     };
-    Some(finding.advise(
-        "If this is not intended, correct the setting. The start of its log has the details.",
-        facts.log_command(Some(member)),
-    ))
+    let advice = if name == "initial-advertise-peer-urls" {
+        "Either the flag or the member list is wrong. Correct the flag, or correct the list with etcdctl member update. \
+         The start of its log has the full command."
+    } else {
+        "If this is not intended, correct the setting. The start of its log has the details."
+    };
+    Some(finding.advise(advice, facts.log_command(Some(member))))
 }
