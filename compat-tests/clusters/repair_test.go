@@ -297,7 +297,7 @@ func TestADamagedStoreAndALostLogWaitForTheSoundMemberAndAreThenRepaired(t *test
 	for _, s := range members[:2] {
 		staysOut(t, s, "etchedutl recover")
 	}
-	require.Contains(t, members[0].Log(), "a whole log of term")
+	require.Contains(t, members[0].Log(), "an intact WAL of term")
 	require.NoDirExists(t, logOf(members[1]))
 
 	members[2].Launch(t)

@@ -299,6 +299,6 @@ func TestARestoreWithoutTheMembersWalDirIsNotUndone(t *testing.T) {
 	require.NoError(t, os.RemoveAll(s.DataDir+"-log"))
 	setup{}.restore(t, cluster, s, file)
 	require.Equal(t, 1, s.Ended(t))
-	require.Contains(t, s.Lines("the server cannot go on")[0].Text("error"), "--wal-dir")
+	require.Contains(t, s.Lines("the server is exiting because of an error")[0].Text("error"), "--wal-dir")
 	require.Empty(t, setAside(t, s))
 }

@@ -21,7 +21,7 @@ import (
 	. "etched.local/compat-tests/support/harness"
 )
 
-const givesUp = "another member is to lead"
+const givesUp = "handing leadership to another member"
 
 func handovers(members []*Server) (count int) {
 	for _, s := range members {

@@ -37,7 +37,7 @@ func TestAMemberTakesNoDatabaseThatHasMoreThanItsMessageSays(t *testing.T) {
 		p.leader.SendInstead(p.members["etched"], &Snapshot{last - 10, database})
 		serves := etched.Begin(t)
 		if !etched.Real() {
-			line := fmt.Sprintf("the database stands at index %d of term 2, and its message at index %d", last, last-10)
+			line := fmt.Sprintf("the database is at index %d of term 2, but its snapshot message specifies index %d", last, last-10)
 			Eventually(t, "it is refused", func() bool { return strings.Contains(etched.Log(), line) })
 			// By now the leader has caught up.
 			p.leader.SendInstead(p.members["etched"], &Snapshot{last, database})

@@ -15,7 +15,7 @@ pub enum Fatal {
     #[error("entry {index} of the log cannot be applied: {reason}")]
     Store { index: u64, reason: String },
     /// A check found that the database file is corrupt.
-    #[error("the store cannot be read: {0}")]
+    #[error("the database cannot be read: {0}")]
     Unreadable(String),
     /// The local data is inconsistent with the other members. The message gives the cause.
     #[error("{0}")]

@@ -83,9 +83,9 @@ impl Location {
             _ if has_user || url.password().is_some() => {
                 Err("credentials come from the environment")
             }
-            _ if url.port().is_some() => {
-                Err("the bucket follows ://, and the address of the store belongs in AWS_ENDPOINT")
-            }
+            _ if url.port().is_some() => Err(
+                "the bucket follows ://, and the address of the object store belongs in AWS_ENDPOINT",
+            ),
             _ if !url.host_str().unwrap_or_default().chars().all(is_plain) => {
                 Err("the bucket name is not valid")
             }

@@ -160,7 +160,7 @@ fn warn_of_unknown_keys(map: &Node, section: &str) {
         unknown.push(key);
     }
     if !unknown.is_empty() {
-        warn!(keys = ?unknown, "the config file has keys that stand for no setting");
+        warn!(keys = ?unknown, "ignoring unknown keys in the config file");
     }
 }
 

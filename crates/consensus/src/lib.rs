@@ -64,8 +64,8 @@ pub enum Error {
     Raft(#[from] raft::Error),
     /// The store has applied entries that the log does not have.
     #[error(
-        "the store has applied index {applied}, but the write-ahead log ends at {last}: the log was \
-         replaced or lost its tail"
+        "the database has applied index {applied}, but the write-ahead log ends at {last}: the log was replaced or \
+         lost its tail"
     )]
     StoreAheadOfLog {
         /// The index of the database's last checkpoint.

@@ -92,7 +92,7 @@ pub enum StartError {
         applied: u64,
     },
     /// A data directory of etcd cannot be converted, and is unchanged.
-    #[error("cannot take over the etcd data directory {}: {reason}", dir.display())]
+    #[error("cannot convert the etcd data directory {}: {reason}", dir.display())]
     TakeOver {
         /// The directory.
         dir: PathBuf,
@@ -101,7 +101,7 @@ pub enum StartError {
     },
     /// A data directory of etcd was converted, but the result could not be synced.
     #[error(
-        "took the etcd data directory {} over, but cannot sync the result to disk: {source}; a restart continues from \
+        "converted the etcd data directory {}, but cannot sync the result to disk: {source}; a restart continues from \
          the state on disk", dir.display()
     )]
     TakenOver {
@@ -255,7 +255,7 @@ pub enum RestoreError {
         dir: PathBuf,
     },
     /// The revision is too close to the maximum.
-    #[error("the snapshot stands at revision {0}, which no store reaches")]
+    #[error("the snapshot's revision {0} is implausibly high")]
     TooHigh(i64),
     /// An I/O operation failed.
     #[error("{action} {}: {source}", path.display())]

@@ -170,6 +170,6 @@ impl Reader<'_> {
                 None => return Ok(()),
             }
         }
-        Err(invalid_data("something comes after the rows"))
+        Err(invalid_data("unexpected data after the last row"))
     }
 }

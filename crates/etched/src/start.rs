@@ -35,7 +35,7 @@ pub fn start(mut settings: Settings) -> ExitCode {
     signals::ignore();
     let config = settings.config;
     if let Err(reason) = etched_server::check_older_members(&config) {
-        error!(level = "fatal", error = reason, "the server cannot go on");
+        error!(level = "fatal", error = reason, "the server is exiting because of an error");
         return ExitCode::FAILURE;
     }
     let builder = audit.into_iter().fold(Builder::new(config), Builder::audit);
@@ -44,7 +44,11 @@ pub fn start(mut settings: Settings) -> ExitCode {
     match secret.into_iter().fold(builder, Builder::join_secret).run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            error!(level = "fatal", error = reason.to_string(), "the server cannot go on");
+            error!(
+                level = "fatal",
+                error = reason.to_string(),
+                "the server is exiting because of an error"
+            );
             ExitCode::FAILURE
         }
     }

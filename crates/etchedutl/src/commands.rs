@@ -219,8 +219,8 @@ fn status(given: &ParsedArguments) -> Result<String, Failure> {
         let mut text = error.to_string();
         // Inspect only regular files, because reopening a pipe would block.
         if Path::new(path).is_file() && Offline::is_store(Path::new(path)).unwrap_or(false) {
-            text += "\nThis is the store of an etched member, not a snapshot. Save a snapshot with \
-                     \"ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl snapshot save FILE\", or check the store of a stopped \
+            text += "\nThis is the database of an etched member, not a snapshot. Save a snapshot with \
+                     \"ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl snapshot save FILE\", or check the database of a stopped \
                      member with \"etchedutl hashkv\".";
         }
         Failure::Failed(text)

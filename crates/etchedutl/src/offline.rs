@@ -98,7 +98,7 @@ pub(crate) fn defragment(given: &ParsedArguments, usage: String) -> Result<Strin
         })
     });
     if done == Ok(true) {
-        eprintln!("warning: the store now has a newer format, which an older etched refuses");
+        eprintln!("warning: the database now has a newer format, which an older etched refuses");
     }
     done.map(|_| String::new()).map_err(|reason| {
         Failure::Failed(format!("Failed to defragment etcd data[{data_dir}] ({reason})"))

@@ -100,7 +100,7 @@ impl<'r> RawRecord<'r> {
         let Revision { main, sub } = revision;
         let wrong = |what: &str| Err(RecordsError(format!("record {main}/{sub} {what}")));
         if !revision.is_possible() {
-            return wrong("has a revision that no store reaches");
+            return wrong("has a revision that is out of range");
         }
         let kv = Kv::from_record(revision, self.bytes)?;
         if self.tombstone || self.bytes.is_empty() {

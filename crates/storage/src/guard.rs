@@ -101,7 +101,7 @@ impl ErrorGuard {
 
     fn stopped(&self) -> Error {
         let first =
-            self.first_failure.get().map_or("redb refuses to go on", String::as_str).to_owned();
+            self.first_failure.get().map_or("redb cannot continue", String::as_str).to_owned();
         Error::Stopped { file: self.file(), first }
     }
 

@@ -30,7 +30,8 @@ const DIRECT_SETTINGS: [&str; 6] = [
     "use_dualstack_endpoint",
     "ec2_metadata_service_endpoint",
 ];
-const NO_SCHEME_HINT: &str = "; the endpoint has no scheme, so https:// was used: write http:// before it if the store has no TLS";
+const NO_SCHEME_HINT: &str = "; the endpoint has no scheme, so https:// was used: write http:// before it if the \
+                              object store has no TLS";
 
 /// Adds the profile's settings to `env`. Also returns a hint to append to errors.
 pub(super) fn s3(

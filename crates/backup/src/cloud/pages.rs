@@ -77,7 +77,8 @@ impl ListRequest {
             |tag: &str| tag.contains("List") && (tag.starts_with("</") || tag.contains("/>"));
         let Some(end) = page.rfind('<').filter(|at| is_end(&page[*at..])) else {
             return Err(invalid(
-                last_text(&page, "Message").unwrap_or("the store has sent an incomplete listing"),
+                last_text(&page, "Message")
+                    .unwrap_or("the object store sent an incomplete listing"),
             ));
         };
         let is_truncated = last_text(&page, "IsTruncated")
@@ -101,7 +102,7 @@ impl ListRequest {
         }
         let next = last_text(&page, TOKEN_ELEMENT).map(unescape).transpose().map_err(invalid)?;
         if next.is_some() && next.as_deref() == self.token.as_deref() {
-            return Err(invalid("the store sends the same page of a listing again"));
+            return Err(invalid("the object store sent the same page of a listing again"));
         }
         Ok(page.into_bytes())
     }

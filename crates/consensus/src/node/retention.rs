@@ -64,7 +64,7 @@ impl Node {
     /// Reports that the store has applied everything up to `index`. Entries that no follower needs are removed from
     /// memory, see [`crate::Config::catch_up_entries`].
     pub fn applied(&mut self, index: u64) {
-        debug_assert!(self.stored <= Some(index), "the store is ahead of applied entry {index}");
+        debug_assert!(self.stored <= Some(index), "the database is ahead of applied entry {index}");
         self.raw.advance_apply_to(index);
         self.advance_holds(index);
         let keep = if self.is_alone() { 0 } else { self.config.catch_up_entries };

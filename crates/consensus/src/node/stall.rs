@@ -129,7 +129,7 @@ impl Node {
             self.stall.has_tried = true;
             let waited = self.disk_wait_time();
             tracing::error!(
-                "the log's disk has not answered for {waited:?}: another member is to lead"
+                "the WAL disk has not responded for {waited:?}: handing leadership to another member"
             );
             self.transfer_to_successor(0);
         }
@@ -141,7 +141,7 @@ impl Node {
         self.stall.ticks = Some(ticks);
         if ticks == 0 {
             tracing::error!(
-                "the log's disk has not answered for {DISK_STALL_MAX:?}: another member is to lead"
+                "the WAL disk has not responded for {DISK_STALL_MAX:?}: handing leadership to another member"
             );
             self.transfer_to_successor(0);
         } else if ticks >= self.config.election_ticks {
@@ -218,7 +218,7 @@ impl Node {
         };
         tracing::error!(
             "transferee-member-id" = %format!("{successor:x}"),
-            "{what}: another member is to lead"
+            "{what}: handing leadership to another member"
         );
         self.raw.transfer_leader(successor);
         if trouble == TransferReason::LosesLargePackets {

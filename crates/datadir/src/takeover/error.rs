@@ -66,8 +66,8 @@ pub enum TakeOverError {
     TooOld,
     /// Keys, users or roles of the v2 API would be lost.
     #[error(
-        "it has data of the v2 API, such as {key:?}, which etched does not serve. Copy what you need with etcd. To convert the \
-         directory without these data, create the empty file {}", consent.display()
+        "it has data of the v2 API, such as {key:?}, which etched does not serve. Copy what you need with etcd. To \
+         convert the directory without this data, create the empty file {}", consent.display()
     )]
     V2Data {
         /// An example key.
@@ -160,7 +160,7 @@ pub enum TakeOverError {
         database: Ids,
     },
     /// The local member has been removed from its cluster.
-    #[error("its member {own:x} is none of its cluster (members: {ids})")]
+    #[error("its member {own:x} is not in the cluster's member list (members: {ids})")]
     NoMember {
         /// The member's id.
         own: u64,

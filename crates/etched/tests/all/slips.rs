@@ -80,6 +80,6 @@ fn each_key_of_the_sample_has_an_effect() {
     assert!(all.contains("\n  cert-file: "));
     for config in [sample.as_str(), &all] {
         let said = log_with(config);
-        assert!(!said.contains("no setting") && !said.contains("no effect"), "{said}");
+        assert!(!said.contains("unknown keys") && !said.contains("no effect"), "{said}");
     }
 }

@@ -297,10 +297,12 @@ fn keys_text(
     let KeysRestored { revision, keys, has_keys, .. } = restored;
     match keys {
         0 if !has_keys && is_one => {
-            format!("neither the cluster nor revision {from} has this key\n")
+            format!("nothing to restore: neither the cluster nor revision {from} has this key\n")
         }
         0 if !has_keys => {
-            format!("neither the cluster nor revision {from} has a key with this prefix\n")
+            format!(
+                "nothing to restore: neither the cluster nor revision {from} has a key with this prefix\n"
+            )
         }
         0 if restored.skipped > 0 => {
             format!("nothing to restore: only the skipped keys differ from revision {from}\n")

@@ -40,7 +40,7 @@ fail() {
 finish() {
     code=$?
     for left in $staged; do machine "$left" discard </dev/null || true; done
-    case $code in 0 | 128) ;; *) echo "The procedure is not finished. Remove the cause, and run it again." >&2 ;; esac
+    case $code in 0 | 128) ;; *) echo "The procedure is not finished. Fix the problem above, and run the command again." >&2 ;; esac
     exit $code
 }
 
@@ -300,7 +300,7 @@ add() {
     installer "$name" start
     if ! (retry "cannot promote $name" promote "$name"); then
         step "$name" show_space >&2 || true
-        fail "check the space of $name, and its log: journalctl -u etched"
+        fail "$name did not become a voter. Check its disk space and its log: journalctl -u etched"
     fi
     status
 }
@@ -332,7 +332,7 @@ move() {
     name=${1%%=*}
     is_member "$name" || fail "there is no member $name."
     has_key "$(first_host "$1")" "$dir/members/$name/peer.key" ||
-        fail "the machine of $name does not answer at $(first_host "$1")."
+        fail "$(first_host "$1") is unreachable, or does not have the peer key of $name."
     reached=$(remote "$(first_host "$1")" 'cat /etc/etched/tls-stage 2>/dev/null || echo 3' </dev/null)
     [ "$reached" -ge 2 ] || fail "finish add-tls first, with $name at its former address."
     await $(others "$name")
@@ -385,7 +385,7 @@ restore() {
     fi
     folder new-token
     for name in $(members); do
-        echo "$name: restore beside the present data"
+        echo "$name: restoring into a staging directory"
         staged="$staged $name"
         eval "set -- $(identity "$name")"
         [ "$bump" = 0 ] || set -- "$@" --bump-revision "$bump" --mark-compacted

@@ -43,7 +43,7 @@ flags! {
     OUT_DIR = "out-dir", Text, "",
         "With --to: the new data directory to create. Required unless --in-place is set";
     TO = "to", Text, "",
-        "Convert an etched data directory for etcd-3.5, etcd-3.6 or etcd-3.7. The value etcd stands for 3.7 and 3.8";
+        "Convert an etched data directory for etcd-3.5, etcd-3.6 or etcd-3.7. The value etcd means 3.7 and 3.8";
     WAL_DIR = "wal-dir", Text, "",
         "Separate directory for the WAL, if the WAL is not inside the data directory";
 }

@@ -101,7 +101,8 @@ impl Report {
                     && self.quota().is_some_and(|quota| done.store_bytes >= quota)
                 {
                     found.push(
-                        "the store would exceed its quota: raise --quota-backend-bytes".to_owned(),
+                        "the database would exceed its quota: raise --quota-backend-bytes"
+                            .to_owned(),
                     );
                 }
             }
@@ -117,7 +118,7 @@ impl Report {
         found.extend(self.review.condition.clone());
         let Ok(done) = &self.result else { return found };
         if self.quota().is_some_and(|quota| done.store_bytes >= quota / 5 * 4) {
-            found.push("the store needs more than 80 % of the quota".to_owned());
+            found.push("the database needs more than 80 % of the quota".to_owned());
         }
         if !["put", "delete", "transaction"].iter().any(|kind| done.entries.contains_key(kind)) {
             found.push(

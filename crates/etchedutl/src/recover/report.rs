@@ -197,8 +197,8 @@ impl Report {
         let missing = self.missing_voters.join(", ");
         match (self.may_miss_writes, missing.is_empty()) {
             (true, _) => format!(
-                "acknowledged writes may be missing: the voters without a complete directory here are a majority, and \
-                 could have committed later entries: {missing}"
+                "acknowledged writes may be missing: the voters whose data is missing or incomplete here form a \
+                 majority, and could have committed later entries: {missing}"
             ),
             (false, true) => {
                 "no acknowledged write is missing: every voter has a directory here".to_owned()

@@ -225,7 +225,7 @@ impl WaitReason {
         match self {
             Self::NeedsPeers => ("needs_peers", "waits for a repair or for its cluster"),
             Self::FullDisk => ("full_disk", "waits for space on its disk"),
-            Self::OlderCopy => ("older_copy", "waits for an operator: its data are an older copy"),
+            Self::OlderCopy => ("older_copy", "waits for an operator: its data is an older copy"),
             Self::OtherHistory => {
                 ("other_history", "waits for an operator: it has another history")
             }
@@ -256,7 +256,7 @@ impl Impairment {
             }
             Self::Stalled => ("stalled", "applies no writes; check the disks of all members"),
             Self::Recovering => ("recovering", "catches up after an interruption"),
-            Self::Defragmenting => ("defragmenting", "defragments its store"),
+            Self::Defragmenting => ("defragmenting", "is defragmenting its database"),
         }
     }
 }

@@ -270,8 +270,8 @@ fn check_position(database: Applied, message: Applied) -> Result<(), ImportError
         return Ok(());
     }
     let what = format!(
-        "the database stands at index {} of term {}, and its message at index {} of term {}: waiting for another \
-         snapshot from the leader",
+        "the database is at index {} of term {}, but its snapshot message specifies index {} of term {}: waiting for \
+         another snapshot from the leader",
         database.index, database.term, message.index, message.term
     );
     Err(etched_bolt::Error::Io(io::Error::new(io::ErrorKind::InvalidData, what)).into())

@@ -13,7 +13,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// Why a message is dropped.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Reason {
-    #[error("dropped entries of the leader: apply or the store's disk is behind")]
+    #[error("dropped entries of the leader: apply or the database disk is behind")]
     StoreIsBehind,
     #[error(
         "dropped proposals of another member: too many are pending; their clients will time out"

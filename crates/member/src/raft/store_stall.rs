@@ -64,7 +64,7 @@ impl<D: Disk> RaftThread<D> {
             // The thread is blocked on the database file, and no lease expires until it runs again.
             "a network thread"
         } else if flusher >= DISK_STALL_MAX && self.member.flusher_is_behind() {
-            "the store's disk"
+            "the database disk"
         } else {
             return;
         };
@@ -72,7 +72,7 @@ impl<D: Disk> RaftThread<D> {
         if !self.node.is_transferring_leadership() && self.node.transfer_to_successor(attempts) {
             let waited = apply.max(flusher).max(network);
             tracing::error!(
-                "{what} has made no progress for {waited:?}: another member is to lead"
+                "{what} has made no progress for {waited:?}: handing leadership to another member"
             );
             self.store_stall = StoreStall { attempts: attempts + 1, ..StoreStall::new(now) };
         }

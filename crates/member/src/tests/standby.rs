@@ -94,7 +94,7 @@ async fn a_store_that_the_log_does_not_continue_is_refused_three_times() {
         let member = Stopped::with_data(&[]).beside(HEALTHY);
         member.offer_store(2, index, term);
         member.offer_store(3, index, term);
-        assert_has(&member.repair(DamageKind::Store).await, "the log does not continue");
+        assert_has(&member.repair(DamageKind::Store).await, "the WAL does not continue");
         assert_eq!(member.others.asked(STORE), [2, 3, 2, 3, 2]);
         assert!(member.has_old_store());
     }

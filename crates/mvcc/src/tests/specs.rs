@@ -323,7 +323,7 @@ fn records_that_no_write_makes_are_told_at_start() {
         Revision { main: i64::MAX - 1, sub: 0 },
     ] {
         let said = said_of(beyond, &put(1, beyond.main, 1));
-        assert!(said.ends_with("has a revision that no store reaches"), "{beyond:?}: {said}");
+        assert!(said.ends_with("has a revision that is out of range"), "{beyond:?}: {said}");
     }
 }
 

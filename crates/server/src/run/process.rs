@@ -236,7 +236,7 @@ pub fn report_damage_on_panic() {
         let line = REEXEC_CONFIG
             .get()
             .map_or_else(|| damage.reason.clone(), |config| reexec_for_repair(config, &damage));
-        tracing::error!(level = "fatal", error = line, "the server cannot go on");
+        tracing::error!(level = "fatal", error = line, "the server is exiting because of an error");
         std::process::exit(1);
     }));
 }

@@ -353,7 +353,7 @@ fn a_received_database_that_makes_no_store_is_refused_before_raft_hears_of_it() 
         (half(&rows), "the rows end early"),
         (changed(&rows, b"vvv", b"vwv"), "the rows are not those that were sent"),
         (changed(&rows, b"vvv", &[0xff; 3]), "the rows are not those that were sent"),
-        (more, "something comes after the rows"),
+        (more, "unexpected data after the last row"),
     ];
     for (body, reason) in cases {
         let taken = take(&disk, &ReceivedSnapshots::default(), &stands(7), &body);
@@ -377,8 +377,10 @@ fn a_received_database_that_stands_elsewhere_than_its_message_is_refused_until_o
         let mark = SnapshotMark { index: at.0, term: at.1, ..sent.mark.clone() };
         let announced = ReceivedSnapshots::default();
         let error = take(&disk, &announced, &mark, &sent.body).expect_err("it does not fit");
-        let reason =
-            format!("stands at index {index} of term {term}, and its message at index {}", at.0);
+        let reason = format!(
+            "is at index {index} of term {term}, but its snapshot message specifies index {}",
+            at.0
+        );
         assert!(
             error.to_string().contains(&reason) && !error.to_string().contains('\n'),
             "{error}"

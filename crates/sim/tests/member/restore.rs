@@ -306,7 +306,7 @@ fn revisions_that_no_store_reaches_are_refused() {
     }
     let main = (1 << 61) + 1;
     let error = refusal(&[(etcd::KEY, &revision(main, 0), &put(main, 1))], None);
-    assert_eq!(error, format!("the snapshot stands at revision {main}, which no store reaches"));
+    assert_eq!(error, format!("the snapshot's revision {main} is implausibly high"));
     let disk = SimDisk::new();
     let highest = Some((1 << 61) - 5);
     let plan = Restore { bump_revision: highest, ..plan(None) };

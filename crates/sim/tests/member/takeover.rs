@@ -229,9 +229,9 @@ fn a_crash_at_any_step_leaves_a_directory_of_etcds_or_one_of_ours() {
             let is_ours = store.starts_with(b"redb");
             // If a crash interrupts a rename, the caller cannot know whether it took effect.
             let is_sure = loss == Loss::Process && !error.contains("cannot rename");
-            if is_sure && error.contains("take over the etcd") {
+            if is_sure && error.contains("cannot convert the etcd") {
                 assert!(!is_ours, "{case}: {error}");
-            } else if is_sure && error.contains("took the etcd") {
+            } else if is_sure && error.contains("converted the etcd") {
                 assert!(is_ours, "{case}: {error}");
                 unsure += 1;
             }
@@ -350,7 +350,7 @@ fn a_switch_that_fails_keeps_the_second_name_for_the_next_one() {
     let paths = config().paths();
     let taken = take_over(&NoRename(disk.clone()), &paths, 1, &|path, _| open(&disk, path));
     let error = taken.expect_err("no rename").to_string();
-    assert!(error.contains("cannot take over") && error.contains("rename"), "{error}");
+    assert!(error.contains("cannot convert") && error.contains("rename"), "{error}");
     assert_eq!(names(&disk), ["db", "db.etcd-3.7"]);
     let taken = take_over(&NoRename(disk.clone()), &paths, 1, &|path, _| open(&disk, path));
     assert!(taken.is_err());
@@ -394,7 +394,7 @@ fn a_full_disk_leaves_it_alone() {
     let etcds = Etcds::new();
     let disk = etcds.lay();
     disk.set_capacity(Some(disk.reserved_bytes() + 8192));
-    refused(&disk, "cannot take over");
+    refused(&disk, "cannot convert");
     disk.set_capacity(None);
     start(&disk).expect("there is room");
 }
@@ -423,10 +423,7 @@ fn a_directory_with_a_log_in_each_of_two_places_is_refused() {
     }
     let elsewhere = || start_as(&disk, Config { wal_dir: Some("/logs".into()), ..config() });
     let error = elsewhere().err().expect("either could be the database's");
-    assert!(
-        error.contains("cannot take over") && error.contains("another one in /logs"),
-        "{error}"
-    );
+    assert!(error.contains("cannot convert") && error.contains("another one in /logs"), "{error}");
     assert!(disk.read(Path::new(MAIN)).expect("there") == etcds.database);
     disk.remove_dir(Path::new(LOG)).expect("a working disk");
     assert_eq!(state(&elsewhere().expect("a whole directory").state), etcds.state);
@@ -550,7 +547,7 @@ fn a_member_whose_removal_waits_is_refused() {
     let disk = Etcds::new().lay();
     let removal = conf_change(ConfChangeKind::RemoveNode, OWN, "");
     append(&disk, EntryKind::ConfChange, removal);
-    refused(&disk, "is none of its cluster (members: none)");
+    refused(&disk, "is not in the cluster's member list (members: none)");
 }
 
 #[test]

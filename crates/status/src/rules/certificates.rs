@@ -17,10 +17,10 @@ const CERTIFICATES_MAX: usize = 100;
 const INSTALL: &str =
     "Install the current files on its machine; with etchedutl cluster, run its install.sh again.";
 
-// Without the `CLUSTER_FOLDER` placeholder, these commands would use the default cluster directory in the current
+// Without the `CLUSTER_DIR` placeholder, these commands would use the default cluster directory in the current
 // working directory, which may belong to another cluster.
-const RENEW: &str = "etchedutl cluster renew --dir CLUSTER_FOLDER";
-const LIST: &str = "etchedutl cluster list --dir CLUSTER_FOLDER";
+const RENEW: &str = "etchedutl cluster renew --dir CLUSTER_DIR";
+const LIST: &str = "etchedutl cluster list --dir CLUSTER_DIR";
 
 /// A certificate that a member uses. `kind` and `name` are empty for the member's own certificates.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,7 +111,7 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
             "It is in use at the {port} port of {}. New connections fail after that time.",
             member.name()
         ))
-        .advise("Renew it with the tool that has issued it, and install the new file.", command)
+        .advise("Renew it with the tool that issued it, and install the new file.", command)
 }
 
 /// Reports a member whose certificate is older than those of other members. The finding is a warning only if most

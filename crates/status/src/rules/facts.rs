@@ -53,7 +53,7 @@ impl<'c> Facts<'c> {
         let describe = |(at, from): (&Member, &Member)| {
             let fault = self.cluster.link_fault(at, from.id())?;
             let verb = match fault {
-                LinkFault::Refused => "is refused at the peer port of",
+                LinkFault::Refused => "gets \"connection refused\" at the peer port of",
                 LinkFault::Tls => "fails in the TLS handshake with",
                 LinkFault::OtherCluster => "finds another cluster ID at the peer URL of",
                 LinkFault::Version => "has a version that is incompatible with the version of",

@@ -102,7 +102,7 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
     let removal = match facts.commits() {
         Some(true) => {
             format!(
-                " If it is lost for good, remove it from the cluster (member remove {:x}).",
+                " If it is permanently lost, remove it from the cluster (member remove {:x}).",
                 member.id()
             )
         }
@@ -136,7 +136,7 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
             "member-defragmenting",
             Warning,
             member,
-            "defragments its store",
+            "is defragmenting its database",
         )
         .evidence("Its metrics report a defragmentation, during which it completes no requests.")
         .advise("Wait, and do not stop any other member.", facts.wait_command());
@@ -196,7 +196,7 @@ fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
             );
         }
         "older_copy" => (
-            "waits for an operator: its data are an older copy",
+            "waits for an operator: its data is an older copy",
             "Put the right data directory back, or finish the rollback on all members.",
         ),
         "other_history" => (

@@ -156,8 +156,8 @@ fn revisions(probe: &Probe) -> Option<(f64, f64)> {
 /// Returns the advice and the command for reducing quota usage. `ending` is appended to the command if the member runs
 /// etcd.
 fn shrink(facts: &Facts<'_>, member: &Member, ending: &str) -> (&'static str, String) {
-    const COMPACT: &str = "To keep the history, raise --quota-backend-bytes. This command discards all old revisions for \
-                           good; if that is not enough, delete keys first.";
+    const COMPACT: &str = "This command permanently discards all old revisions; if that is not enough, delete keys \
+                           first. To keep the history, raise --quota-backend-bytes instead.";
     const DELETE: &str =
         "The history is compacted. Delete keys and compact again, or raise --quota-backend-bytes.";
     const DEFRAGMENT: &str = "Defragment all members; each one pauses meanwhile. If that is not enough, delete keys and \
@@ -206,7 +206,7 @@ fn usage(probe: &Probe) -> String {
         .map(|free| format!(", and its disk has {} free", size(free)))
         .unwrap_or_default();
     format!(
-        "The store has {}{quota}{free}.",
+        "The database has {}{quota}{free}.",
         probe.used_bytes().map_or("an unknown size".to_owned(), size)
     )
 }

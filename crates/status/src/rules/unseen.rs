@@ -47,8 +47,8 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
         ),
         optional(
             |it| it.sync_seconds().is_none(),
-            "The present speed of the disk",
-            "there were too few syncs",
+            "The current disk latency",
+            "there were too few recent syncs to measure it",
         ),
     ];
     let essential = essential.into_iter().map(|text| Unseen { text, is_essential: true });
@@ -83,7 +83,7 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
             probe.silence()
         ))
     } else if !member.responds() {
-        Some(format!("The store, disk and certificates of {name}: it does not answer."))
+        Some(format!("The database, disk and certificates of {name}: it does not answer."))
     } else if !probe.has_responded {
         Some(format!("The status and alarms of {name}: it answers HTTP, but not gRPC."))
     } else if probe.status.is_none() {

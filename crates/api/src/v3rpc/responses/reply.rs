@@ -39,6 +39,6 @@ pub(crate) fn read_error(error: etched_mvcc::Error) -> Status {
     if let Some(refused) = Error::from_mvcc(&error) {
         return refused.into();
     }
-    tracing::error!(error = %error, "the store cannot be read");
+    tracing::error!(error = %error, "the database cannot be read");
     Status::data_loss(error.to_string())
 }

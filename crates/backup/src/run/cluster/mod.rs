@@ -48,9 +48,11 @@ pub enum ClusterError {
     /// The credentials or token were rejected. The next connection logs in again.
     #[error("{0}")]
     Unauthenticated(String),
-    #[error("the cluster refuses: {0}")]
+    #[error("the cluster rejected the request: {0}")]
     Refused(String),
-    #[error("the cluster refuses: {0}; a backup needs a user with the role root in --user")]
+    #[error(
+        "the cluster rejected the request: {0}; a backup needs a user with the role root in --user"
+    )]
     NotRoot(String),
     #[error("the cluster has compacted everything before revision {0}")]
     Compacted(i64),

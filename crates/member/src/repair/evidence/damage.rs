@@ -65,7 +65,9 @@ pub enum DataFault {
     /// A quorum has different data, and there is no evidence of whether the quorum or the local member is right.
     #[error("{0}")]
     Outvoted(String),
-    #[error("the disk is full, and the other members have the space to go on without this one")]
+    #[error(
+        "the disk is full, and the other members have enough space to continue without this one"
+    )]
     FullDisk(FullDisk),
 }
 

@@ -60,7 +60,7 @@ pub enum Refusal {
     ReplacedTooOften(u64),
     #[error(
         "too many members have started without their WALs within a day. Check --data-dir, --wal-dir and the mounts. \
-         If the data are really lost, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove {0:x} and \
+         If the data is really lost, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member remove {0:x} and \
          ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member add NAME --peer-urls PEER_URL, or set the gate AlwaysJoin"
     )]
     TooManyWithoutLog(u64),

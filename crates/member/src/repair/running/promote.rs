@@ -104,7 +104,7 @@ pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>
             }
         }
         let advice = format!(
-            "if this goes on, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member promote {:x}",
+            "if this persists, run ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl member promote {:x}",
             state.member_id
         );
         tracing::warn!(?refusals, "what-to-do" = advice, "this learner is not promoted yet");

@@ -64,7 +64,7 @@ impl LocalLog {
     pub fn describe(&self) -> String {
         let (last, _) = self.last();
         let HardState { term, commit, .. } = self.hard_state;
-        format!("a whole log of term {term}, with entries up to {last}, committed up to {commit}")
+        format!("an intact WAL of term {term}, with entries up to {last}, committed up to {commit}")
     }
 
     /// The index and the term of the last entry.
@@ -159,7 +159,7 @@ impl<D: Disk> Replacement<'_, D> {
             |source| StartError::Io { action: format!("replace {}", store.display()), source };
         let log = log.covering(files, at).ok_or_else(|| {
             failed(io::Error::other(format!(
-                "the log does not continue a store at index {}",
+                "the WAL does not continue from a database at index {}",
                 at.index
             )))
         })?;

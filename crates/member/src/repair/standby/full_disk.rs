@@ -32,7 +32,7 @@ pub(super) fn step<D: Disk>(
     Step::Wait(Wait {
         reason: WaitReason::FullDisk,
         local_state: format!("a full disk, with {free} free bytes"),
-        cause: "the other members have space, and go on without this one".to_owned(),
+        cause: "the other members have space, and continue without this one".to_owned(),
         advice: format!("make space on the disk, and this member returns by itself{otherwise}"),
     })
 }

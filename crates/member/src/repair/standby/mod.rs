@@ -224,7 +224,7 @@ fn refuse_different_data<D>(files: &RepairFiles<D>, finding: &DataFault) -> Resu
         _ => return Ok(()),
     };
     Err(StartError::Bootstrap(format!(
-        "this member was stopped because {finding}. Start it with SelfRepair, or delete {} to serve these data",
+        "this member was stopped because {finding}. Start it with SelfRepair, or delete {} to serve this data",
         files.paths.member.join(marker).display()
     )))
 }

@@ -30,7 +30,7 @@ pub(super) fn step<D: Disk>(
         );
         return Ok(Step::Wait(Wait {
             reason: WaitReason::Outvoted,
-            local_state: "a sound store".to_owned(),
+            local_state: "an intact database".to_owned(),
             cause: why,
             advice,
         }));

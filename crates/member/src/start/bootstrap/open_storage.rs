@@ -84,7 +84,8 @@ pub fn open_storage<D: Disk>(
             path = %paths.store.display(),
             "old-format" = opened.1.format,
             "new-format" = FORMAT_VERSION,
-            "the store gets a newer format, which an older etched refuses; to go back, restore a snapshot with the older etchedutl"
+            "upgrading the database to a newer format, which an older etched refuses; to go back, restore a snapshot \
+             with the older etchedutl"
         );
     }
     let applied = opened.1.applied;

@@ -107,7 +107,7 @@ pub(crate) async fn run(
         };
         if let Some(Err(error)) = on_thread(threads, store, check).await {
             if !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!(error = %error, "the store's file cannot shrink by a copy");
+                tracing::warn!(error = %error, "cannot shrink the database file by copying it");
             }
             continue;
         }
