@@ -162,10 +162,15 @@ func TestCertificatesThatOnlyGoRefusesKeepWorking(t *testing.T) {
 		pair := element(tagSequence, fromHex("060355040a"), element(26, "a"))
 		c.RawSubject = element(tagSequence, element(tagSet, pair))
 	}
+	huge := asn1.ObjectIdentifier{2, 25, 1 << 31}
+	const hugeDER = "0606698880808000"
+	const clientAuthDER = "06082b06010505070302"
 	malformed := forge(ca, "unused", true, withExtension(14, fromHex("0500")))
 	for want, clients := range map[string]map[string]*made{
 		"accepted": {
 			"a PrintableString with _ and @":   leaf(commonName(asn1.TagPrintableString, "a_b@c")),
+			"a huge extension identifier":      leaf(extensionWithOID(huge, false, "0500")),
+			"a huge usage beside clientAuth":   forge(ca, "a", false, withExtension(37, fromHex("3012"+hugeDER+clientAuthDER))),
 			"a VisibleString":                  leaf(visibleOrganization),
 			"a renewed self-signed one":        root("self", selfSigned.key),
 			"a malformed one that is not used": ca.sign("a", p256()).with(malformed),
@@ -174,6 +179,8 @@ func TestCertificatesThatOnlyGoRefusesKeepWorking(t *testing.T) {
 			"a common name that is not UTF-8":  leaf(commonName(asn1.TagUTF8String, "\xff")),
 			"a common name that is not ASCII":  leaf(commonName(asn1.TagPrintableString, "\u00e9")),
 			"half a character of a BMPString":  leaf(commonName(asn1.TagBMPString, "\xd8\x3d")),
+			"a huge critical extension":        leaf(extensionWithOID(huge, true, "0500")),
+			"a huge usage alone":               forge(ca, "a", false, withExtension(37, fromHex("3008"+hugeDER))),
 			"a self-signed one with a new key": root("self", p256()),
 			"a malformed one that is needed":   forge(malformed, "a", false, variant{}),
 		},
@@ -225,7 +232,6 @@ func TestUnusualFieldsCountAsInGo(t *testing.T) {
 		"ECDSA with parameters": withField(fieldAlgorithm, fromHex("300c06082a8648ce3d0403020500")),
 		"another hash function": withField(fieldAlgorithm, fromHex("300a06082a8648ce3d040303")),
 		"odd timestamps":        {template: extensionWithOID(asn1.ObjectIdentifier{1, 3, 6, 1, 4, 1, 11129, 2, 4, 2}, false, "0500")},
-		"a huge identifier":     {template: extensionWithOID(asn1.ObjectIdentifier{2, 25, 1 << 31}, false, "0500")},
 	}
 	for version := range byte(4) {
 		variants[fmt.Sprint("version ", version+1)] = withField(fieldVersion, []byte{0xa0, 3, 2, 1, version})

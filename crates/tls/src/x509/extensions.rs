@@ -100,7 +100,8 @@ impl<'a> Extensions<'a> {
         let mut seen = BTreeSet::new();
         while !list.is_empty() {
             let mut extension = list.nested(SEQUENCE)?;
-            let oid = extension.oid()?;
+            // Go limits each component to 31 bits, but RFC 5280 does not, and release 0.1.2 accepted larger ones.
+            let oid = extension.big_oid()?;
             let is_critical = extension.flag()?;
             require(seen.insert(oid))?;
             let may_be_critical = all.read(oid, extension.nested(OCTET_STRING)?, is_critical)?;
@@ -173,7 +174,7 @@ impl<'a> Extensions<'a> {
 
     fn read_extended_usages(&mut self, mut list: Reader<'a>) -> Result<(), Malformed> {
         while !list.is_empty() {
-            self.extended_usages.push(list.oid()?);
+            self.extended_usages.push(list.big_oid()?);
         }
         Ok(())
     }
