@@ -225,13 +225,23 @@ update_url() {
 
 # The procedures.
 
+is_first_start() { grep -q '^ETCD_INITIAL_CLUSTER_STATE=new$' "$dir"/members/*/etched.env; }
+
 # Call it when the members serve. With the state `new`, a member that loses its data while the others are down would vote
 # again under its old id, and acknowledged writes could be lost. The members read the new state at their next start.
 finish_init() {
-    grep -q '^ETCD_INITIAL_CLUSTER_STATE=new$' "$dir"/members/*/etched.env || return 0
+    is_first_start || return 0
     folder init --finish
     install_each $(members) >/dev/null
     [ -z "$missed" ] || fail "these members still have the settings for a first start:$missed. Run: sh $0 install"
+}
+
+start_all() {
+    is_first_start ||
+        echo "Note: this cluster has run before, so its members need their data. To start an empty cluster instead, first run: etchedutl cluster new-token" >&2
+    install_all start
+    status
+    finish_init
 }
 
 # After an expiry, the machines that answer need their certificates to form a quorum again.
@@ -499,7 +509,7 @@ command -v etchedutl >/dev/null || fail "etchedutl is not installed."
 case $1 in start | install) ;; *) command -v etcdctl >/dev/null || fail "etcdctl is not installed." ;; esac
 case $patience in *[!0-9]*) fail "ETCHED_WAIT must be a number of seconds." ;; esac
 case "$# $*" in
-    '1 start') install_all start; status; finish_init ;;
+    '1 start') start_all ;;
     '1 install') install_files ;;
     '1 restart') restart ;;
     '2 change-ca trust' | '2 change-ca sign' | '2 change-ca finish') change_ca "$2" ;;
