@@ -43,7 +43,7 @@ func TestHelmRefusesWhatWouldStopTheStoreOrLeaveItsDataBehind(t *testing.T) {
 
 		c.helmDoes("uninstall")
 		c.Must(http.StatusOK, http.MethodDelete, c.Path("v1", "pods"), nil)
-		c.helmRefuses("a store with replicaCount=3", "install", "replicaCount=1")
+		c.helmRefuses("a cluster with replicaCount=3", "install", "replicaCount=1")
 		c.helmDoes("install")
 		c.expectCluster(3, "existing")
 		require.Equal(c, password, c.rootPassword())
