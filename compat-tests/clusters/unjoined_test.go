@@ -231,6 +231,27 @@ func TestASurvivorIsVisibleOnlyWhileTheOthersAreDown(t *testing.T) {
 	readLocally(t, held, "old")
 }
 
+func TestRenewalsWithAPasswordDoNotWaitAtAVisibleMemberThatCannotJoin(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	healthy, lost := cutOffWithUsers(t)
+	lost.Stop(t)
+	lost.Launch(t, "--feature-gates=HideUnjoinedMember=false")
+	c := rootAt(t, healthy.Client)
+	lease, err := c.Grant(soon(t), 600)
+	require.NoError(t, err)
+	c.SetEndpoints(healthy.Client, lost.Client)
+	// A login reaches the member only once the client's connection to it is ready.
+	WithinSlowly(t, time.Minute, "a login that the member redirects", func() bool {
+		leases := clientv3.NewLease(c)
+		defer leases.Close()
+		renewals, err := leases.KeepAlive(t.Context(), lease.ID)
+		require.NoError(t, err)
+		require.NotNil(t, <-renewals, "the client has given its lease up")
+		return hasRefused(lost, "Authenticate")
+	})
+}
+
 func TestAGateRevealsAMemberThatCannotJoin(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)

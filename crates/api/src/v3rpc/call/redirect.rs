@@ -133,9 +133,14 @@ pub(super) fn applies(call: &Call) -> bool {
     }
 }
 
-/// Whether the `RedirectClients` gate requires `call` to be redirected in this phase. Calls that need only local state
-/// are exempted separately.
+/// Whether `call` is redirected in this phase. Calls that need only local state are exempted separately.
 fn is_redirected(call: &Call, phase: Phase) -> bool {
+    // The Go client logs in before each keep-alive stream, without a deadline. If that login waited here, the client's
+    // leases would expire. It requires a leader, so it has asked not to wait, and is redirected even without the gate.
+    let is_impatient_login = call.method == Method::Authenticate && call.guard.requires_leader;
+    if is_impatient_login && call.client == Client::Go && phase.has(Impairment::Unpublished) {
+        return true;
+    }
     let is_unfit = match call.method {
         // The Go client does not retry these streams after a rejection.
         Method::RangeStream | Method::Observe | Method::Snapshot => false,
