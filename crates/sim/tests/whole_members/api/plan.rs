@@ -13,13 +13,19 @@ use etched_system::Budgets;
 
 /// Actions begin within this time, and clients stop starting new work at its end.
 pub(super) const LENGTH: Duration = Duration::from_secs(30);
+/// Members in different regions have a round trip of twice this time.
+const FAR: Duration = Duration::from_millis(75);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Workload {
     Keys,
     Watch,
+    /// Watches keys that never change, from the start of the run.
+    QuietWatch,
     Lease,
     Lock,
+    /// Takes and releases a lock that no other client wants.
+    OwnLock,
     Campaign,
     Observe,
     /// A user whose rights the administrator changes.
@@ -147,6 +153,7 @@ impl Plan {
         let fault_times: Vec<Duration> = actions.iter().map(|action| action.at).collect();
         for workload in workloads(&settings, &mut rng) {
             let at = match !fault_times.is_empty() && rng.chance(80) {
+                _ if workload == Workload::QuietWatch => below(&mut rng, Duration::from_secs(1)),
                 true => near_fault(workload, rng.pick(&fault_times), &mut rng),
                 false => below(&mut rng, LENGTH * 2 / 3),
             };
@@ -224,7 +231,7 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
         budgets: rng.pick(&[Budgets::default(), tiny]),
         catch_up: etched_watch::Budget { records: rng.pick(&[20, 10_000]), ..Default::default() },
         auth: if focus == Focus::Rights && auth == Auth::Off { Auth::On } else { auth },
-        peer_latency: millis(rng, &[1, 5, 25]),
+        peer_latency: if rng.chance(10) { FAR } else { millis(rng, &[1, 5, 25]) },
         thread_delay: millis(rng, &[0, 1, 4]),
         pool_delay: millis(rng, &[0, 1, 5]),
         large_values: rng.pick(&[0, 0, 3, 30]),
@@ -233,7 +240,7 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
         // Most promises about time hold only during a single fault.
         fault_count: rng.pick(&[1, 1, 1, 1, 1, 2, 3, 5, 8]),
         focus,
-        retention: millis(rng, &[0, 0, 4000, 15_000]),
+        retention: millis(rng, &[0, 0, 0, 4000, 4000, 14_000]),
         has_bursts: focus == Focus::Watches && rng.chance(25),
         proxy,
     }
@@ -294,8 +301,10 @@ fn fault_kinds(is_mild: bool, has_proxy: bool, focus: Focus, rng: &mut Rng) -> V
 }
 
 fn faults(settings: &Settings, rng: &mut Rng) -> Vec<Action> {
+    // A fault must also hit clients that have been connected for longer than the compactions look back.
+    let earliest = Duration::from_secs(3) + settings.retention;
     let fault = |_| Action {
-        at: Duration::from_secs(3) + below(rng, LENGTH * 3 / 5),
+        at: earliest + below(rng, LENGTH * 7 / 10 - earliest),
         kind: Kind::Fault(rng.pick(&settings.faults)),
         seed: rng.next_u64(),
     };
@@ -309,8 +318,10 @@ fn workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {
     let mut counts: Vec<(Workload, &[usize])> = vec![
         (Keys, in_focus(Focus::Calls, &[4, 7], in_focus(Focus::Watches, &[2, 3], &[1, 2]))),
         (Watch, in_focus(Focus::Watches, &[4, 8], &[0, 0, 1])),
+        (QuietWatch, in_focus(Focus::Watches, &[0, 2, 4], &[0])),
         (Lease, in_focus(Focus::Leases, &[5, 9], in_focus(Focus::Watches, &[0, 3, 3], &[0, 0, 2]))),
         (Lock, in_focus(Focus::Locks, &[5, 8], &[0, 0, 0, 3])),
+        (OwnLock, in_focus(Focus::Locks, &[0, 3, 6], &[0])),
         (Compact, in_focus(Focus::Watches, &[2, 6], &[0, 1, 3])),
         (Inspect, in_focus(Focus::Calls, &[2, 5], &[0, 0, 1])),
         (Defragment, &[0, 0, 0, 2]),

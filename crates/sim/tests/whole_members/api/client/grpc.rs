@@ -180,6 +180,9 @@ fn before_head(error: h2::Error) -> Status {
 }
 
 fn broken(error: h2::Error) -> Status {
+    let is_orderly =
+        error.reason().is_none_or(|it| [Reason::NO_ERROR, Reason::CANCEL].contains(&it));
+    assert!(is_orderly, "HTTP/2 reports an error: {error}");
     Status::unavailable(format!("transport: {error}"))
 }
 

@@ -73,6 +73,8 @@ struct Trail {
     places: Vec<Place>,
     /// If the client leaves before this time, the member must drop the last attempt.
     held_until: Option<Instant>,
+    /// Whether the attempts require a leader, even if the client's other calls do not.
+    requires_leader: bool,
 }
 
 struct Token {
@@ -257,7 +259,7 @@ impl Client {
             () = sleep_until(deadline.unwrap_or(began)), if deadline.is_some() => None,
             () = cancel => None,
         };
-        let Trail { places, held_until } = trail;
+        let Trail { places, held_until, .. } = trail;
         let is_dropped = self.has_left_in_time(began, held_until);
         let reason = if is_dropped { DEPARTED } else { "the client gave up" };
         let result = result.unwrap_or_else(|| Err(Status::deadline_exceeded(reason)));
@@ -326,7 +328,11 @@ impl Client {
             trail.held_until = self.holds_write_until(place, text);
             json::call(socket, rpc, request, text, self.half_closes && rpc.is_prompt).await
         } else {
-            let mut stream = self.balancer.open(rpc.name, &self.headers(text, deadline)).await;
+            let mut headers = self.headers(text, deadline);
+            if trail.requires_leader {
+                headers.insert("hasleader", HeaderValue::from_static("true"));
+            }
+            let mut stream = self.balancer.open(rpc.name, &headers).await;
             trail.places.push(stream.place);
             stream.send(request, true);
             stream.only().await
@@ -414,10 +420,11 @@ impl Client {
         }
     }
 
-    /// Opens a stream. Like Go's client, it logs in first.
+    /// Opens a stream. Like Go's client, it logs in first, and requires a leader for the login of a keep-alive stream.
     pub(super) async fn open(&self, rpc: &Rpc) -> Stream {
+        let requires_leader = rpc.name == rpc::KEEP_ALIVE.name;
         while self.world.settings.auth != Auth::Off
-            && self.log_in(&mut Trail::default()).await.is_err()
+            && self.log_in(&mut Trail { requires_leader, ..Trail::default() }).await.is_err()
         {
             sleep(4 * BACKOFF).await;
         }

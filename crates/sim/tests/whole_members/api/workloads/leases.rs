@@ -140,7 +140,9 @@ impl Keeper {
 
     /// Returns false if the client gives its lease up.
     async fn renew_on_stream(&self) -> bool {
+        let began = Instant::now();
         let mut stream = self.client.open(&rpc::KEEP_ALIVE).await;
+        self.check_login_was_not_kept(began);
         let opened = Instant::now();
         let mut sent = VecDeque::new();
         let mut due = Instant::now();
@@ -174,6 +176,17 @@ impl Keeper {
                 }
             }
         }
+    }
+
+    /// A member without a quorum must not delay the login of a client that has other endpoints.
+    fn check_login_was_not_kept(&self, began: Instant) {
+        let liveness = &self.client.world.liveness;
+        let is_cut_off = liveness.sole(began).is_some_and(|it| {
+            matches!(it.fault, Fault::Isolate | Fault::Exile) && it.began + STEERING <= began
+        });
+        let is_owed =
+            is_cut_off && self.client.endpoints.len() > 1 && !liveness.has_split_vote_since(began);
+        assert!(!is_owed || began.elapsed() < STEERING, "a member without a quorum keeps a login");
     }
 
     /// A member without a quorum must end a stream whose renewal has waited for half an election timeout.

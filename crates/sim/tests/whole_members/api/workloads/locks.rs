@@ -41,7 +41,7 @@ pub(super) enum Contest {
 struct Candidate {
     client: Rc<Client>,
     contest: Contest,
-    name: &'static str,
+    name: String,
     lease: i64,
     key: Bytes,
     /// The start and end times of Unlock calls that got no response.
@@ -57,20 +57,31 @@ struct Loss {
 }
 
 pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
-    let client = Client::any(world, APP, rng);
-    let Some(session) = Session::open(&client, rng.pick(&[3, 10, 15, 15]), rng).await else {
-        return;
-    };
     let name = match contest {
         Contest::Lock => rng.pick(&["lock", "lock", "lock", "other"]),
         Contest::Election => ELECTION,
+    };
+    let hold = millis(rng, &[20, 300, 1000, 3000, 40_000]);
+    compete(world, contest, name.to_owned(), hold, rng).await;
+}
+
+/// Without competitors, a client takes its lock again while a delayed release is still on its way.
+pub(super) async fn run_alone(world: &Rc<World>, rng: &mut Rng) {
+    let name = format!("own{}", world.count("own locks", 1));
+    compete(world, Contest::Lock, name, millis(rng, &[1000, 3000]), rng).await;
+}
+
+/// Acquires and releases `name` several times, and usually holds it for less than `hold`.
+async fn compete(world: &Rc<World>, contest: Contest, name: String, hold: Duration, rng: &mut Rng) {
+    let client = Client::any(world, APP, rng);
+    let Some(session) = Session::open(&client, rng.pick(&[3, 10, 15, 15]), rng).await else {
+        return;
     };
     let lease = session.id;
     let key = format!("{name}/{lease:x}").into();
     let lost_unlocks = Vec::new();
     let mut candidate =
         Candidate { client, contest, name, lease, key, lost_unlocks, has_lost_call: false };
-    let hold = millis(rng, &[20, 300, 1000, 3000, 40_000]);
     let patience = rng.pick(&[None, Some(100), Some(1500), Some(6000)]).map(Duration::from_millis);
     for _ in 0..rng.pick(&[4, 15]) {
         if world.is_over() || session.is_revoked() {
@@ -84,7 +95,8 @@ pub(super) async fn run(world: &Rc<World>, contest: Contest, rng: &mut Rng) {
             Ok(won) => {
                 let hold = if rng.chance(15) { Duration::from_secs(12) } else { hold };
                 // What a fault has delayed takes effect when the fault ends.
-                let repair = world.liveness.repaired_at().filter(|_| rng.chance(50));
+                let percent = if candidate.lost_unlocks.is_empty() { 35 } else { 90 };
+                let repair = world.liveness.repaired_at().filter(|_| rng.chance(percent));
                 let outlast = repair.map(|at| at + 4 * REACTION - Instant::now());
                 candidate.hold(&won, outlast.unwrap_or_else(|| below(rng, hold)), rng).await;
                 world.releasing.notify_waiters();
@@ -111,7 +123,7 @@ impl Candidate {
         let world = &self.client.world;
         let began = Instant::now();
         let floor = world.history().seen;
-        let name = Bytes::from(self.name);
+        let name = Bytes::from(self.name.clone());
         let lease = self.lease;
         // The worst moment to give up is just before the call's turn.
         let cancel = async {
@@ -199,7 +211,7 @@ impl Candidate {
     }
 
     fn leader(&self, won: &KeyValue) -> LeaderKey {
-        let name = self.name.into();
+        let name = self.name.clone().into();
         LeaderKey { name, key: won.key.clone(), rev: won.create_revision, lease: self.lease }
     }
 
@@ -241,7 +253,7 @@ impl Candidate {
                 return;
             }
             let turn_at = self.turn_of(&history, &own).map(|turn| history.time_of(turn));
-            let is_undisturbed = world.is_healthy_since(loss.began);
+            let is_undisturbed = world.is_healthy_since(self.exposed_since(loss, left_at));
             // After a fault, a member deletes a key only while an older one exists. After a snapshot, it may keep the key
             // of a Campaign.
             let must_go = match turn_at {
@@ -256,6 +268,12 @@ impl Candidate {
                 left_at.elapsed() > 3 * REACTION && world.is_healthy_since(Instant::now());
             assert!(!is_overdue, "an abandoned key stays: {:?}, m{}", own.key, place.machine);
         }
+    }
+
+    /// The time from which a fault can affect the cleanup of a call. A single member has no peer at which an earlier
+    /// attempt could still run, so only the end of the call matters.
+    fn exposed_since(&self, loss: &Loss, left_at: Instant) -> Instant {
+        if self.client.world.machines.len() == 1 { left_at - REACTION } else { loss.began }
     }
 
     /// Whether a snapshot has ended a Lock at a member that was isolated when the call's turn came. The member then deletes
@@ -286,9 +304,8 @@ impl Candidate {
         let place = *loss.places.last()?;
         let own = history.get(&self.key, history.revision())?;
         // Without faults, a call that has waited for a while is the only one that uses the key.
-        let world = &self.client.world;
-        let since = if world.machines.len() == 1 { Instant::now() - REACTION } else { loss.began };
-        if loss.began.elapsed() >= REACTION && world.is_healthy_since(since) {
+        let since = self.exposed_since(loss, Instant::now());
+        if loss.began.elapsed() >= REACTION && self.client.world.is_healthy_since(since) {
             return Some((own, place));
         }
         let applied_at = history.applied_at(place.machine, own.create_revision)?;

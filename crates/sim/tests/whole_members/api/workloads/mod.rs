@@ -24,8 +24,10 @@ pub(super) async fn run(world: &Rc<World>, workload: Workload, rng: &mut Rng) {
     match workload {
         Workload::Keys => keys::run(world, rng).await,
         Workload::Watch => watches::run(&Client::grpc(world, APP, rng), rng).await,
+        Workload::QuietWatch => watches::run_quiet(&Client::grpc(world, APP, rng), rng).await,
         Workload::Lease => leases::run(world, rng).await,
         Workload::Lock => locks::run(world, locks::Contest::Lock, rng).await,
+        Workload::OwnLock => locks::run_alone(world, rng).await,
         Workload::Campaign => locks::run(world, locks::Contest::Election, rng).await,
         Workload::Observe => observe::run(world, rng).await,
         Workload::Guest => guest::run(world, rng).await,

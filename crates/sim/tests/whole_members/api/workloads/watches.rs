@@ -56,6 +56,14 @@ enum End {
     Finish,
 }
 
+/// What a client does besides reading its stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Temper {
+    Passive,
+    /// It may pause, request progress, replace watchers and leave.
+    Any,
+}
+
 /// Watches keys until the run is over and all events have arrived.
 pub(super) async fn run(client: &Client, rng: &mut Rng) {
     let world = &client.world;
@@ -72,14 +80,26 @@ pub(super) async fn run(client: &Client, rng: &mut Rng) {
         let subject = if rng.chance(65) { world.settings.seed } else { rng.next_u64() };
         Watcher::new(rng.pick(prefixes), subject, wants_progress, seen, rng)
     };
-    let mut watchers: Vec<Watcher> = (0..count).map(watcher).collect();
+    let watchers = (0..count).map(watcher).collect();
+    keep_watching(client, watchers, Temper::Any, rng).await;
+}
+
+/// Watches unchanging keys from the current revision, and only reads. Most watches of real programs are like this.
+pub(super) async fn run_quiet(client: &Client, rng: &mut Rng) {
+    let mut watcher = Watcher::new(QUIET, rng.next_u64(), false, 0, rng);
+    watcher.next = 0;
+    keep_watching(client, vec![watcher], Temper::Passive, rng).await;
+}
+
+async fn keep_watching(client: &Client, mut watchers: Vec<Watcher>, temper: Temper, rng: &mut Rng) {
+    let world = &client.world;
     let mut is_retry = false;
     loop {
         let stream = match is_retry {
             true => client.reopen(&rpc::WATCH).await,
             false => client.open(&rpc::WATCH).await,
         };
-        let end = Follower::new(client, stream, &mut watchers, rng).follow(rng).await;
+        let end = Follower::new(client, stream, &mut watchers, rng).follow(temper, rng).await;
         // The guest may never get its rights back.
         if end == End::Finish || client.user == GUEST && world.is_over() {
             return;
@@ -130,11 +150,12 @@ impl<'a> Follower<'a> {
         self.create(at);
     }
 
-    async fn follow(mut self, rng: &mut Rng) -> End {
+    async fn follow(mut self, temper: Temper, rng: &mut Rng) -> End {
         let world = &self.client.world;
-        let slowness = rng.pick(&[0, 0, 10]);
-        let curiosity = rng.pick(&[0, 0, 10, 50]);
-        let restlessness = rng.pick(&[0, 0, 1, 3]);
+        let mut percent = |choices| if temper == Temper::Any { rng.pick(choices) } else { 0 };
+        let slowness = percent(&[0, 0, 10]);
+        let curiosity = percent(&[0, 0, 10, 50]);
+        let restlessness = percent(&[0, 0, 1, 3]);
         self.is_half_closed = curiosity == 0 && rng.chance(20);
         if self.is_half_closed {
             self.stream.half_close();
