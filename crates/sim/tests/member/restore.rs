@@ -286,10 +286,10 @@ fn records_that_no_member_starts_from_are_refused() {
 }
 
 #[test]
-fn revisions_that_no_store_reaches_are_refused() {
+fn revisions_that_are_out_of_range_are_refused() {
     for (main, sub) in [(5, 1 << 32), (5, i64::MAX), (i64::MAX, 0), (i64::MIN, 0), (1 << 62, -1)] {
         let error = refusal(&[(etcd::KEY, &revision(main, sub), &put(main, 1))], None);
-        assert!(error.contains("has a revision that no store reaches, key:"), "{error}");
+        assert!(error.contains("has a revision that is out of range, key:"), "{error}");
     }
     for name in [etcd::meta::SCHEDULED_COMPACT_REV, etcd::meta::FINISHED_COMPACT_REV] {
         for main in [i64::MAX, (1 << 62) + 1, (1 << 61) + 1, -1] {
