@@ -314,7 +314,11 @@ mod tests {
             ("recover", 128, "Error: recover requires at least one data directory\n"),
             ("recover /nope", 1, "Error: /nope: cannot open /nope: no such file or directory\n"),
             ("recover x --bump-revision 5", 128, "Error: --mark-compacted required"),
-            ("snapshot save x.db", 1, "Error: nothing was saved: use etcdctl snapshot save"),
+            (
+                "snapshot save x.db",
+                1,
+                "Error: nothing was saved: use ETCDCTL_ENDPOINTS=MEMBER_URL etcdctl snapshot save",
+            ),
             (
                 "defrag --data-dri x",
                 1,
