@@ -16,8 +16,8 @@ const SMALL_BODY_MAX: u64 = 64 << 10;
 /// The buffer is always fixed for a body above this size. With default settings, the largest request is half this size
 /// when encoded as JSON.
 const LARGE_BODY_MAX: u64 = 4 << 20;
-/// Bytes of the memory limit per permit. A connection with a permit keeps its auto-tuned buffer for large requests. A
-/// connection that cannot acquire a permit gets a fixed buffer.
+/// The number of permits is the memory limit divided by this value. A connection with a permit keeps its auto-tuned
+/// buffer for large requests. A connection that cannot acquire a permit gets a fixed buffer.
 const LIMIT_PER_PERMIT: usize = 16 << 20;
 
 /// The number of permits that the connections of this process hold.

@@ -192,7 +192,7 @@ fn choose_host(env: &mut Variables, bucket: &str, mut is_virtual: bool) {
     let dual = if is_true(env, "AWS_USE_DUALSTACK_ENDPOINT") { ".dualstack" } else { "" };
     let china = domain_suffix(region);
     let mut endpoint = match env.get("AWS_ENDPOINT") {
-        // When this variable is set, the endpoint already includes the bucket name.
+        // If the user has chosen the addressing style, the endpoint is used as given.
         Some(_) if env.contains_key(VIRTUAL) => return,
         Some(given) => given.clone(),
         None if [fips, dual, china] == [""; 3] => return,

@@ -32,8 +32,8 @@ const CHANNEL_CAPACITY: usize = 2;
 /// Maximum memory for computing a snapshot's size from the key index. If the database has too many records for this
 /// limit, it is read twice instead: first to compute the size, and then to send the data.
 const MEASURING_BYTES_MAX: usize = 64 << 20;
-/// The memory limit divided by this number is the budget for computing the size of a snapshot that starts while no
-/// other snapshot is running. All other snapshots share a second budget of the same size.
+/// Computing a snapshot's size may use at most the memory limit divided by this number. Snapshots that start while
+/// another one is running share a second budget of the same size.
 const MEASURING_MEMORY_DIVISOR: usize = 16;
 /// How long a client may go without reading. The database file cannot reuse pages during a snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -54,8 +54,8 @@ pub(super) fn checkpoint_log_bytes(config: &Config, left: u64) -> u64 {
     config.checkpoint_log_bytes.min((left / FREE_SPACE_DIVISOR).max(config.commit_bytes as u64))
 }
 
-/// Returns the maximum size of the records queued for the database file. All of them must still fit when the disk is
-/// full.
+/// Returns how many bytes of records may be queued for the database file, given `left` free bytes. The limit shrinks
+/// as the disk fills, so that the queued records can still be written.
 pub(super) fn waiting_bytes_max(left: u64) -> usize {
     usize::try_from((left / FREE_SPACE_DIVISOR).max(WAITING_BYTES_MIN)).unwrap_or(usize::MAX)
 }
