@@ -19,6 +19,8 @@ const FAR: Duration = Duration::from_millis(75);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Workload {
     Keys,
+    /// Writes about once a second for the whole run, and may compact periodically.
+    Pulse,
     Watch,
     /// Watches keys that never change, from the start of the run.
     QuietWatch,
@@ -153,7 +155,9 @@ impl Plan {
         let fault_times: Vec<Duration> = actions.iter().map(|action| action.at).collect();
         for workload in workloads(&settings, &mut rng) {
             let at = match !fault_times.is_empty() && rng.chance(80) {
-                _ if workload == Workload::QuietWatch => below(&mut rng, Duration::from_secs(1)),
+                _ if matches!(workload, Workload::Pulse | Workload::QuietWatch) => {
+                    below(&mut rng, Duration::from_secs(1))
+                }
                 true => near_fault(workload, rng.pick(&fault_times), &mut rng),
                 false => below(&mut rng, LENGTH * 2 / 3),
             };
@@ -240,7 +244,10 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
         // Most promises about time hold only during a single fault.
         fault_count: rng.pick(&[1, 1, 1, 1, 1, 2, 3, 5, 8]),
         focus,
-        retention: millis(rng, &[0, 0, 0, 4000, 4000, 14_000]),
+        retention: match focus {
+            Focus::Watches => millis(rng, &[0, 4000, 14_000]),
+            _ => millis(rng, &[0, 0, 0, 4000]),
+        },
         has_bursts: focus == Focus::Watches && rng.chance(25),
         proxy,
     }
@@ -316,7 +323,8 @@ fn workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {
     let in_focus =
         |focus, many: &'static [usize], few| if settings.focus == focus { many } else { few };
     let mut counts: Vec<(Workload, &[usize])> = vec![
-        (Keys, in_focus(Focus::Calls, &[4, 7], in_focus(Focus::Watches, &[2, 3], &[1, 2]))),
+        (Keys, in_focus(Focus::Calls, &[4, 7], in_focus(Focus::Watches, &[1, 2], &[1, 1, 2]))),
+        (Pulse, in_focus(Focus::Watches, &[1], in_focus(Focus::Locks, &[0, 1], &[0, 0, 1]))),
         (Watch, in_focus(Focus::Watches, &[4, 8], &[0, 0, 1])),
         (QuietWatch, in_focus(Focus::Watches, &[0, 2, 4], &[0])),
         (Lease, in_focus(Focus::Leases, &[5, 9], in_focus(Focus::Watches, &[0, 3, 3], &[0, 0, 2]))),

@@ -13,10 +13,29 @@ use super::super::plan::{below, millis};
 use super::super::world::World;
 use super::{keys, leases};
 
+/// The calls differ in how the server checks the caller's rights.
+#[derive(Clone, Copy)]
+enum Habit {
+    Put,
+    TimeToLive,
+    Grant,
+    ListLeases,
+    RangeStream,
+    Range,
+}
+
+/// `ListLeases` counts twice, because it is the only call that a member serves without a quorum.
+const HABITS: [Habit; 7] = {
+    use Habit::*;
+    [Put, TimeToLive, Grant, ListLeases, ListLeases, RangeStream, Range]
+};
+
 pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     let client = Client::any(world, GUEST, rng);
     let pause = millis(rng, &[200, 1000]);
-    let habits: Vec<usize> = (0..rng.pick(&[1, 4])).map(|_| rng.below(6)).collect();
+    // A call that waits at a lagging member keeps a client from its other habits, so most clients have only one.
+    let count = rng.pick(&[1, 1, 4]);
+    let habits: Vec<Habit> = (0..count).map(|_| rng.pick(&HABITS)).collect();
     for _ in 0..40 {
         if world.is_over() {
             break;
@@ -32,23 +51,25 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
 }
 
 /// Makes one kind of call. Returns whether it has read or written a secret.
-async fn use_rights(client: &Client, kind: usize, rng: &mut Rng) -> bool {
+async fn use_rights(client: &Client, habit: Habit, rng: &mut Rng) -> bool {
     let Span { key, end } = Span::prefix(SECRETS);
     let secrets = pb::RangeRequest { key, range_end: end, ..Default::default() };
-    match kind {
-        0 => keys::put(client, SECRETS, 0, rng).await,
-        1 => list_keys_of_lease(client, rng).await,
-        2 => {
+    match habit {
+        Habit::Put => keys::put(client, SECRETS, 0, rng).await,
+        Habit::TimeToLive => list_keys_of_lease(client, rng).await,
+        Habit::Grant => {
             // Only the token matters for this call, and the client checks that.
             let _ = client.call::<()>(&rpc::GRANT, &pb::LeaseGrantRequest { ttl: 2, id: 0 }).await;
             false
         }
-        4 => {
+        Habit::ListLeases => {
             let _ = client.call::<()>(&rpc::LEASES, &pb::LeaseLeasesRequest {}).await;
             false
         }
-        3 if client.style != Style::Json => keys::range_stream(client, &secrets, rng).await.is_ok(),
-        _ => keys::range(client, &secrets).await.is_ok(),
+        Habit::RangeStream if client.style != Style::Json => {
+            keys::range_stream(client, &secrets, rng).await.is_ok()
+        }
+        Habit::RangeStream | Habit::Range => keys::range(client, &secrets).await.is_ok(),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Reads and writes. Each response must equal the history at its revision.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use etched_apply::error::Error;
@@ -52,6 +53,23 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
             Range | RangeStream => _ = range(&client, &any_range(world, prefix, rng)).await,
         }
         sleep(below(rng, pause)).await;
+    }
+}
+
+/// Keeps the revision rising, as the leases of Kubernetes nodes do. Without it, a member that misses events or log entries
+/// would often have nothing to miss.
+pub(super) async fn pulse(world: &Rc<World>, rng: &mut Rng) {
+    let size = world.machines.len();
+    let machine =
+        world.settings.victim.map_or_else(|| rng.below(size), |victim| (victim + 1) % size);
+    let client = Client::at(world, APP, machine, rng);
+    let compactions = rng.pick(&[0, 20]);
+    while !world.is_over() {
+        put(&client, rng.pick(&[KEYS, KEYS, SECRETS]), 0, rng).await;
+        if rng.chance(compactions) {
+            super::admin::compact(world, rng).await;
+        }
+        sleep(below(rng, Duration::from_secs(2))).await;
     }
 }
 

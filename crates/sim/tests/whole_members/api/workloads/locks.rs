@@ -83,7 +83,7 @@ async fn compete(world: &Rc<World>, contest: Contest, name: String, hold: Durati
     let mut candidate =
         Candidate { client, contest, name, lease, key, lost_unlocks, has_lost_call: false };
     let patience = rng.pick(&[None, Some(100), Some(1500), Some(6000)]).map(Duration::from_millis);
-    for _ in 0..rng.pick(&[4, 15]) {
+    for _ in 0..rng.pick(&[4, 15, 15]) {
         if world.is_over() || session.is_revoked() {
             break;
         }
@@ -95,7 +95,8 @@ async fn compete(world: &Rc<World>, contest: Contest, name: String, hold: Durati
             Ok(won) => {
                 let hold = if rng.chance(15) { Duration::from_secs(12) } else { hold };
                 // What a fault has delayed takes effect when the fault ends.
-                let percent = if candidate.lost_unlocks.is_empty() { 35 } else { 90 };
+                let has_delayed = candidate.has_lost_call || !candidate.lost_unlocks.is_empty();
+                let percent = if has_delayed { 80 } else { 15 };
                 let repair = world.liveness.repaired_at().filter(|_| rng.chance(percent));
                 let outlast = repair.map(|at| at + 4 * REACTION - Instant::now());
                 candidate.hold(&won, outlast.unwrap_or_else(|| below(rng, hold)), rng).await;

@@ -23,6 +23,7 @@ use super::world::World;
 pub(super) async fn run(world: &Rc<World>, workload: Workload, rng: &mut Rng) {
     match workload {
         Workload::Keys => keys::run(world, rng).await,
+        Workload::Pulse => keys::pulse(world, rng).await,
         Workload::Watch => watches::run(&Client::grpc(world, APP, rng), rng).await,
         Workload::QuietWatch => watches::run_quiet(&Client::grpc(world, APP, rng), rng).await,
         Workload::Lease => leases::run(world, rng).await,
