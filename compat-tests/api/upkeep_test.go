@@ -125,8 +125,8 @@ func TestAStoreThatNobodyCompactsWarnsBeforeItIsFull(t *testing.T) {
 	t.Parallel()
 	server := Start(t, Etched, "--quota-backend-bytes=4000000")
 	require.Equal(t, 15, fillUp(t.Context(), t, pb.NewKVClient(server.Dial(t)), 15))
-	Eventually(t, "the warning", func() bool { return len(server.Lines("is not being compacted")) > 0 })
-	line := server.Lines("is not being compacted")[0]
+	Eventually(t, "the warning", func() bool { return len(server.Lines("the database is not being compacted")) > 0 })
+	line := server.Lines("the database is not being compacted")[0]
 	require.Contains(t, line.Text("what-to-do"), "--auto-compaction-retention")
 	require.True(t, strings.HasSuffix(line.Text("time-left"), "s"), line)
 }
