@@ -41,6 +41,8 @@ pub(super) const PASSWORD: &str = "password";
 
 /// A healthy cluster answers within this time.
 const PROMPT: Duration = Duration::from_secs(5);
+/// The counter that rises when a change to users or roles begins, and again when it ends.
+const USER_CHANGES: &str = "starts and ends of user changes";
 const ATTEMPTS_MAX: usize = 100;
 const BACKOFF: Duration = Duration::from_millis(25);
 
@@ -251,6 +253,9 @@ impl Client {
         let began = Instant::now();
         let deadline = limit.map(|limit| began + limit);
         let announced = deadline.filter(|_| self.rng.borrow_mut().chance(60));
+        let changes_before = self.world.count(USER_CHANGES, 0);
+        let changes_users = usize::from(rpc.changes_users());
+        self.world.count(USER_CHANGES, changes_users);
         let mut trail = Trail::default();
         let attempts = self.repeat(rpc, request, announced, &mut trail);
         let result = tokio::select! {
@@ -267,8 +272,9 @@ impl Client {
         let end = result.as_ref().err().map_or("ok", Status::message);
         self.log(format_args!("{} at {machines:?} after {:?}: {end}", rpc.name, began.elapsed()));
         self.world.count("failed calls", usize::from(result.is_err()));
+        let changes = self.world.count(USER_CHANGES, changes_users) - changes_before;
         if rpc.is_prompt && self.must_be_served(rpc, began, &places, result.as_ref().err()) {
-            self.check_prompt(rpc, began, limit, result.as_ref().err());
+            self.check_prompt(rpc, began, changes, limit, result.as_ref().err());
         }
         Reply { result, places }
     }

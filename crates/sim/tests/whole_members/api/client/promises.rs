@@ -94,15 +94,19 @@ impl Client {
             || liveness.sole(began).as_ref().is_some_and(keeps_leader)
     }
 
+    /// As in etcd, each of the `user_changes` during a call can force a new login and a new attempt, which together take
+    /// several round trips between members.
     pub(super) fn check_prompt(
         &self,
         rpc: &Rpc,
         began: Instant,
+        user_changes: u64,
         limit: Option<Duration>,
         error: Option<&Status>,
     ) {
         let name = rpc.name;
-        assert!(began.elapsed() < PROMPT, "a working quorum does not answer: {name}");
+        let repetitions = self.world.settings.peer_latency * 6 * user_changes as u32;
+        assert!(began.elapsed() < PROMPT + repetitions, "a working quorum does not answer: {name}");
         let Some(error) = error else { return };
         let is_excused = match error.code() {
             Code::Unavailable => false,

@@ -13,6 +13,12 @@ pub(crate) struct Rpc {
     pub(super) is_local: bool,
 }
 
+impl Rpc {
+    pub(super) fn changes_users(&self) -> bool {
+        self.route.starts_with("auth/") && !self.is_repeatable
+    }
+}
+
 const fn read(name: &'static str, route: &'static str) -> Rpc {
     Rpc { name, route, is_repeatable: true, is_prompt: true, is_local: false }
 }
