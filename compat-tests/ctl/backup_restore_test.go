@@ -250,7 +250,7 @@ func TestARestoreOfKeysStopsAtAKeyThatWasChangedAfterItWasShown(t *testing.T) {
 			"keys that were restored before this one: 128\n", shown), string(complaint.Stderr))
 		require.Contains(t, b.must(t, "restore", append(restore, "--apply")...), "restored 24 keys as they were at revision "+good)
 		require.Contains(t, b.must(t, "restore", restore...), "nothing to restore")
-		require.Equal(t, "neither the cluster nor revision "+good+" has a key with this prefix\n",
+		require.Equal(t, "nothing to restore: neither the cluster nor revision "+good+" has a key with this prefix\n",
 			b.must(t, "restore", "--revision", good, "--prefix", "/a/", "--endpoints", from.Server.URL()))
 		answer, err := from.KV.Range(t.Context(), &pb.RangeRequest{Key: []byte("a/"), RangeEnd: []byte("c")})
 		require.NoError(t, err)
