@@ -20,6 +20,8 @@ use crate::pipe::{Link, Route, Socket};
 
 /// The error message for a call that the server did not start processing. gRPC retries such a call.
 pub(crate) const REFUSED: &str = "the stream was refused";
+/// The error message for a response that the server has aborted in the middle of a message.
+pub(crate) const ABORTED: &str = "the stream was reset with INTERNAL_ERROR";
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// A connection whose handshake is complete.
@@ -180,10 +182,13 @@ fn before_head(error: h2::Error) -> Status {
 }
 
 fn broken(error: h2::Error) -> Status {
-    let is_orderly =
-        error.reason().is_none_or(|it| [Reason::NO_ERROR, Reason::CANCEL].contains(&it));
-    assert!(is_orderly, "HTTP/2 reports an error: {error}");
-    Status::unavailable(format!("transport: {error}"))
+    match error.reason() {
+        None | Some(Reason::NO_ERROR | Reason::CANCEL) => {
+            Status::unavailable(format!("transport: {error}"))
+        }
+        Some(Reason::INTERNAL_ERROR) if error.is_reset() => Status::internal(ABORTED),
+        Some(_) => panic!("HTTP/2 reports an error: {error}"),
+    }
 }
 
 /// A client's channels, which are used in round-robin order.

@@ -29,8 +29,8 @@ use super::plan::{Auth, below, millis};
 use super::proxy::PROXY;
 use super::world::{Task, World};
 use crate::pipe::Route;
+pub(super) use grpc::{ABORTED, REFUSED, Stream};
 use grpc::{Balancer, Channel};
-pub(super) use grpc::{REFUSED, Stream};
 use promises::DEPARTED;
 use rpc::Rpc;
 

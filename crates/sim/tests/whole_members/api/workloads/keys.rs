@@ -15,7 +15,7 @@ use pb::response_op::Response as OpResponse;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::super::client::{APP, Client, Style, is, is_refusal, rpc};
+use super::super::client::{ABORTED, APP, Client, Style, is, is_refusal, rpc};
 use super::super::history::{BULK, History, KEYS, SECRETS, Span};
 use super::super::plan::{below, millis};
 use super::super::world::World;
@@ -284,6 +284,7 @@ pub(super) async fn range_stream(
     let began = Instant::now();
     stream.send(request, true);
     let pause = millis(rng, &[0, 0, 0, 50, 2500]);
+    let is_short_of_memory = client.world.settings.budgets.limit.is_some();
     let mut kvs = Vec::new();
     let mut last = pb::RangeResponse::default();
     let result = loop {
@@ -294,6 +295,11 @@ pub(super) async fn range_stream(
                 kvs.append(&mut last.kvs);
             }
             Ok(None) => break Ok(pb::RangeResponse { kvs, ..last }),
+            // The simulation has no spill files. Short of memory, a member reads the rest of a message again, and cannot
+            // send a status if a compaction prevents that. `check_range` verifies the compaction.
+            Err(status) if status.message() == ABORTED && is_short_of_memory => {
+                break Err(Error::Compacted.into());
+            }
             Err(status) => break Err(status),
         }
     };
