@@ -271,6 +271,14 @@ impl Candidate {
         }
     }
 
+    /// In a healthy cluster, a call is waiting for its turn after this time. At a follower, it may first need three
+    /// proposals and a read, and each of them takes two round trips.
+    fn time_to_queue(&self) -> Duration {
+        let settings = &self.client.world.settings;
+        let latency = if settings.size > 1 { settings.peer_latency } else { Duration::ZERO };
+        REACTION.max(16 * latency)
+    }
+
     /// The time from which a fault can affect the cleanup of a call. A single member has no peer at which an earlier
     /// attempt could still run, so only the end of the call matters.
     fn exposed_since(&self, loss: &Loss, left_at: Instant) -> Instant {
@@ -306,7 +314,8 @@ impl Candidate {
         let own = history.get(&self.key, history.revision())?;
         // Without faults, a call that has waited for a while is the only one that uses the key.
         let since = self.exposed_since(loss, Instant::now());
-        if loss.began.elapsed() >= REACTION && self.client.world.is_healthy_since(since) {
+        if loss.began.elapsed() >= self.time_to_queue() && self.client.world.is_healthy_since(since)
+        {
             return Some((own, place));
         }
         let applied_at = history.applied_at(place.machine, own.create_revision)?;
