@@ -27,29 +27,32 @@ use std::time::{Duration, Instant};
 
 use crate::shrink;
 
-/// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test finds. After a change
-/// to the plan or the workloads, `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 20] = [
-    24_218_571,
-    96_936_983,
-    134_349_865,
-    147_530_624,
-    265_564_394,
-    324_181_896,
-    324_836_750,
-    329_719_728,
-    449_885_358,
-    486_330_234,
-    554_821_717,
-    673_998_466,
-    831_796_433,
-    837_351_855,
-    842_044_396,
-    873_797_548,
-    884_083_732,
-    897_072_361,
-    947_842_160,
-    957_865_191,
+/// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test finds,
+/// and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
+/// `cargo xtask bugs` reports new seeds.
+const FIXED_SEEDS: [u64; 22] = [
+    6_632_605,
+    14_067_007,
+    57_317_350,
+    114_866_116,
+    131_270_677,
+    134_738_273,
+    136_624_131,
+    157_159_245,
+    173_488_243,
+    351_194_337,
+    395_633_632,
+    468_913_829,
+    475_263_416,
+    497_626_892,
+    623_361_895,
+    651_775_165,
+    749_000_636,
+    770_500_397,
+    888_968_057,
+    908_355_081,
+    922_099_237,
+    940_702_022,
 ];
 /// The test that a child process runs.
 const TEST: &str = "api::simulated_clients_get_what_is_promised";
