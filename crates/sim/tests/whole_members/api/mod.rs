@@ -30,7 +30,7 @@ use crate::shrink;
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test finds,
 /// and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 22] = [
+const FIXED_SEEDS: [u64; 23] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -50,6 +50,7 @@ const FIXED_SEEDS: [u64; 22] = [
     749_000_636,
     770_500_397,
     888_968_057,
+    906_502_580,
     908_355_081,
     922_099_237,
     940_702_022,

@@ -17,10 +17,12 @@ use etched_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, ProclaimRequest, ResignRequest,
 };
 use etched_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
+use prost::Message;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::super::client::{APP, Client, Place, Reply, is, rpc};
+use super::super::client::rpc::{self, Rpc};
+use super::super::client::{APP, Client, Place, Reply, is};
 use super::super::history::{History, Span};
 use super::super::plan::{Auth, Fault, below, millis};
 use super::super::world::World;
@@ -31,6 +33,8 @@ pub(super) const ELECTION: &str = "election";
 const REACTION: Duration = Duration::from_millis(400);
 /// A stopping member lets a Lock wait for at least this long.
 const STOP_GRACE: Duration = Duration::from_secs(4);
+/// For this long after the end of a run, a client repeats a release with its usual deadline.
+const PERSISTENCE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Contest {
@@ -223,10 +227,11 @@ impl Candidate {
             let result = match won.filter(|_| self.contest == Contest::Election) {
                 Some(won) => {
                     let request = ResignRequest { leader: Some(self.leader(won)) };
-                    self.client.call::<()>(&rpc::RESIGN, &request).await
+                    self.call_to_release(&rpc::RESIGN, &request).await
                 }
                 None => {
-                    self.client.call(&rpc::UNLOCK, &UnlockRequest { key: self.key.clone() }).await
+                    self.call_to_release(&rpc::UNLOCK, &UnlockRequest { key: self.key.clone() })
+                        .await
                 }
             };
             if result.is_ok() {
@@ -237,6 +242,15 @@ impl Candidate {
         }
         let is_released = won.is_none_or(|won| self.client.world.history().deletion(won).is_some());
         assert!(is_released, "a released key stays: {:?}", self.key);
+    }
+
+    /// A client with a short deadline cannot log in at a distant follower, so it eventually drops that deadline.
+    async fn call_to_release(&self, rpc: &Rpc, request: &impl Message) -> Result<(), Status> {
+        if self.client.world.ends_at.get().elapsed() < PERSISTENCE {
+            self.client.call(rpc, request).await
+        } else {
+            self.client.call_within(rpc, request, None).await.result
+        }
     }
 
     /// Waits until the key of a failed call is deleted, or until a fault justifies leaving it.
