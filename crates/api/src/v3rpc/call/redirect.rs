@@ -41,9 +41,12 @@ use crate::state::Api;
 /// How long a rejection is delayed. The Go client gives up after 100 attempts, so 100 of these delays must last longer
 /// than an election.
 const HOLD: Duration = Duration::from_millis(100);
-/// How long an unfit member delays an HTTP/2 handshake. This is longer than the Go client's pause before it reopens a
-/// keep-alive stream, and well below etcdctl's dial timeout.
+/// How long an unfit member delays an HTTP/2 handshake if the feature gate is enabled. This is well below etcdctl's
+/// dial timeout of 2 seconds.
 const HANDSHAKE_DELAY: Duration = Duration::from_millis(750);
+/// The delay after a GOAWAY, which must last until the Go client has opened its next keep-alive stream. The client
+/// pauses for 500 ms and then logs in, which takes 600 ms at a follower with 150 ms between members.
+const DELAY_AFTER_GOAWAY: Duration = Duration::from_millis(1250);
 
 /// The kind of client, which determines how it reacts to a rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,13 +91,16 @@ impl Redirects {
     /// connection with GOAWAY.
     pub async fn delay_handshake(api: &Api) {
         let lifecycle = &api.member.lifecycle;
-        let follows_goaway =
-            || api.last_goaway.lock().is_some_and(|at| at.elapsed() < HANDSHAKE_DELAY);
-        if lifecycle.phase().is_unfit()
-            && (api.member.config.has(Gate::RedirectClients) || follows_goaway())
-        {
-            let _ = timeout(HANDSHAKE_DELAY, lifecycle.wait_for(|it| !it.is_unfit())).await;
+        if !lifecycle.phase().is_unfit() {
+            return;
         }
+        let last_goaway = *api.last_goaway.lock();
+        let delay = match last_goaway {
+            Some(at) if at.elapsed() < HANDSHAKE_DELAY => DELAY_AFTER_GOAWAY,
+            _ if api.member.config.has(Gate::RedirectClients) => HANDSHAKE_DELAY,
+            _ => return,
+        };
+        let _ = timeout(delay, lifecycle.wait_for(|it| !it.is_unfit())).await;
     }
 
     /// Completes when the connection should be sent GOAWAY.

@@ -30,7 +30,7 @@ use crate::shrink;
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test finds,
 /// and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 23] = [
+const FIXED_SEEDS: [u64; 24] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -48,6 +48,7 @@ const FIXED_SEEDS: [u64; 23] = [
     623_361_895,
     651_775_165,
     749_000_636,
+    750_963_122,
     770_500_397,
     888_968_057,
     906_502_580,
