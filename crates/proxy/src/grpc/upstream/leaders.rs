@@ -11,7 +11,7 @@ use etched_net::grpc::with_prefix;
 use http::HeaderValue;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::link::EndpointPool;
+use super::link::{EndpointPool, Health};
 use super::{CallSlot, Upstream, UpstreamResponse, default_headers};
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
@@ -20,7 +20,7 @@ const LEARNER: &str = "etcdserver: rpc not supported for learner";
 
 /// The pause between two probes of an endpoint.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// A member that does not respond within this time is treated as having no leader.
+/// A probe fails if the member does not respond within this time.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// After this many failed probes in a row, the streams fail over. A single probe may fail because of an election.
 const FAILOVER_THRESHOLD: u32 = 2;
@@ -63,32 +63,29 @@ pub(super) async fn monitor(upstream: Weak<Upstream>) {
 
 /// Probes an endpoint and records the result. Returns true if the endpoint confirmed that it has a leader.
 async fn probe(link: Rc<EndpointPool>) -> bool {
-    let has_leader = match CallSlot::try_acquire(&link) {
-        Some(slot) => timeout(TIMEOUT, has_leader(slot)).await.unwrap_or(Some(false)),
+    let health = match CallSlot::try_acquire(&link) {
+        Some(slot) => timeout(TIMEOUT, ask(slot)).await.unwrap_or(Some(Health::Silent)),
         // Streams are still open on a retired connection, but no new connection can be made. Count this as a failed
         // probe.
-        None if !link.is_connected() && !link.failover.is_closed() => Some(false),
+        None if !link.is_connected() && !link.failover.is_closed() => Some(Health::Silent),
         None => None,
     };
+    let Some(health) = health else { return false };
+    link.health.set(health);
+    let has_leader = health == Health::HasLeader;
     let failed = link.failed_probes.get();
-    match has_leader {
-        Some(true) if failed > 0 => {
-            tracing::info!(endpoint = link.address, "an endpoint has a leader again");
-        }
-        Some(false) if failed == 0 => {
-            tracing::warn!(endpoint = link.address, "an endpoint has no leader; using the others");
-            link.refresh_due.send_replace(());
-        }
-        Some(_) => {}
-        None => return false,
+    if has_leader && failed > 0 {
+        tracing::info!(endpoint = link.address, "an endpoint has a leader again");
+    } else if !has_leader && failed == 0 {
+        tracing::warn!(endpoint = link.address, "an endpoint has no leader; using the others");
+        link.refresh_due.send_replace(());
     }
-    let has_leader = has_leader == Some(true);
     link.failed_probes.set(if has_leader { 0 } else { failed.saturating_add(1) });
     has_leader
 }
 
-/// Sends one probe, and returns whether the member has a leader. Returns None if the connection is lost.
-async fn has_leader(mut slot: CallSlot) -> Option<bool> {
+/// Sends one probe. Returns None if the connection is lost.
+async fn ask(mut slot: CallSlot) -> Option<Health> {
     let mut headers = default_headers();
     headers.insert("hasleader", HeaderValue::from_static("true"));
     headers.insert(etched_net::grpc::FITNESS_PROBE, HeaderValue::from_static("true"));
@@ -97,9 +94,10 @@ async fn has_leader(mut slot: CallSlot) -> Option<bool> {
     let _ = body.send_data(with_prefix(&[]), true);
     let mut received = UpstreamResponse::new(response.await.ok()?, None);
     if let Some(status) = received.trailers_only_status() {
-        return Some(![NO_LEADER, LEARNER].contains(&status.message()));
+        let lacks_leader = [NO_LEADER, LEARNER].contains(&status.message());
+        return Some(if lacks_leader { Health::NoLeader } else { Health::HasLeader });
     }
     // Read the response to the end, or the server would count the call as cancelled.
     while let Some(Ok(_)) = std::future::poll_fn(|context| received.poll_data(context)).await {}
-    Some(true)
+    Some(Health::HasLeader)
 }

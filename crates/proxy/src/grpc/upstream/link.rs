@@ -22,12 +22,22 @@ use super::connection::{self, Connection, OpenCalls};
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
 
+/// The result of an endpoint's last probe, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    Silent,
+    NoLeader,
+    HasLeader,
+}
+
 pub(super) struct EndpointPool {
     pub(super) address: String,
     endpoint: Endpoint,
     connections: RefCell<Vec<Connection>>,
     /// Number of consecutive probes that found no leader.
     pub(super) failed_probes: Cell<u32>,
+    /// A new endpoint is assumed to have a leader.
+    pub(super) health: Cell<Health>,
     /// Tells the open streams to request progress: periodically, and at the first failed probe.
     pub(super) refresh_due: watch::Sender<()>,
     /// Tells the open streams to fail over to another endpoint.
@@ -47,6 +57,7 @@ impl EndpointPool {
             endpoint: Endpoint::parse(address, dial.secure),
             connections: RefCell::default(),
             failed_probes: Cell::new(0),
+            health: Cell::new(Health::HasLeader),
             refresh_due: watch::Sender::new(()),
             failover: watch::Sender::new(()),
             needs_connection: Notify::new(),

@@ -35,7 +35,7 @@ use tonic::Status;
 pub use connection::KeepAlive;
 use connection::OpenCallGuard;
 pub(super) use duplex::{BidiStream, StreamEnd};
-use link::EndpointPool;
+use link::{EndpointPool, Health};
 pub(super) use received::UpstreamResponse;
 
 /// Settings for connecting to the servers.
@@ -151,17 +151,12 @@ impl Upstream {
 
     fn find_slot(&self) -> Option<CallSlot> {
         let links = self.links.borrow();
-        let find = |needs_leader: bool| {
-            let in_turn = (0..links.len()).map(|_| &links[self.next_index() % links.len()]);
-            in_turn
-                .filter(|link| !needs_leader || link.failed_probes.get() == 0)
-                .find_map(CallSlot::try_acquire)
-        };
-        // If a connected endpoint has a leader, use only such endpoints, even if none has a free stream now. The pool
-        // will soon open another connection.
-        let is_usable =
-            |link: &Rc<EndpointPool>| link.failed_probes.get() == 0 && link.is_connected();
-        find(links.iter().any(is_usable))
+        // Use only the healthiest of the connected endpoints, even if none has a free stream now. The pool will soon
+        // open another connection. During an election, this keeps calls away from the frozen leader that caused it.
+        let connected = links.iter().filter(|link| link.is_connected());
+        let best = connected.map(|link| link.health.get()).max().unwrap_or(Health::Silent);
+        let in_turn = (0..links.len()).map(|_| &links[self.next_index() % links.len()]);
+        in_turn.filter(|link| link.health.get() >= best).find_map(CallSlot::try_acquire)
     }
 
     /// Stops new calls from using this stream's connection. Called when the server does not respond.
