@@ -41,6 +41,7 @@ func readHTTPStatus(t *testing.T, conn net.Conn) int {
 	return response.StatusCode
 }
 
+//test:long
 func TestAJSONWriteWaitsForAQuorumOnlyAsLongAsItsClient(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)

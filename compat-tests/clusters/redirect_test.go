@@ -162,6 +162,7 @@ func TestAMemberWhoseDiskHangsRedirectsCallsAndWatchesButRenewsLeases(t *testing
 	put(t, single, "k", "v")
 }
 
+//test:long
 func TestARenewalLeavesALeaderThatIsCutOff(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)

@@ -104,6 +104,8 @@ func TestTheProxyLeavesAMemberThatIsCutOff(t *testing.T) {
 }
 
 // An unanswered renewal retires the connection that the probes use.
+//
+//test:long
 func TestWatchesLeaveAFrozenMemberWhileLeasesAreRenewed(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)

@@ -114,6 +114,7 @@ func (m *listedMembers) MemberList(context.Context, *pb.MemberListRequest) (*pb.
 	return &pb.MemberListResponse{Members: []*pb.Member{{Name: "m", ClientURLs: urls}}}, nil
 }
 
+//test:long
 func TestAWatchFailsOverFromAnEndpointThatAutoSyncHasReplaced(t *testing.T) {
 	t.Parallel()
 	first, members := &failing{stable: true}, &listedMembers{}

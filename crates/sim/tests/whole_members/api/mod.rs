@@ -27,19 +27,22 @@ use std::time::{Duration, Instant};
 
 use crate::shrink;
 
-/// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test finds,
-/// and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
+/// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
+/// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 25] = [
+const FIXED_SEEDS: [u64; 31] = [
     6_632_605,
     14_067_007,
     57_317_350,
+    97_472_252,
+    111_204_024,
     114_866_116,
     131_270_677,
     134_738_273,
     136_624_131,
     157_159_245,
     173_488_243,
+    271_081_063,
     351_194_337,
     395_633_632,
     437_994_392,
@@ -48,9 +51,12 @@ const FIXED_SEEDS: [u64; 25] = [
     497_626_892,
     623_361_895,
     651_775_165,
+    669_394_585,
     749_000_636,
     750_963_122,
     770_500_397,
+    824_895_398,
+    839_951_835,
     888_968_057,
     906_502_580,
     908_355_081,
