@@ -135,7 +135,19 @@ impl Keeper {
             && renews_since - self.granted_at < Duration::from_secs(1);
         let was_healthy = world.is_healthy_since(Instant::now() - *ttl - 2 * RETRY);
         assert!(!is_protected, "a lease is lost although a quorum was reachable: {id:x}");
-        assert!(!was_healthy, "a lease is lost in a healthy cluster: {id:x}");
+        assert!(
+            !was_healthy || self.is_too_short_for_first_login(),
+            "a lease is lost in a healthy cluster: {id:x}"
+        );
+    }
+
+    /// As in etcd, enabling authentication ends the streams of renewals. The client then pauses, logs in and renews
+    /// again, which takes up to ten round trips between members since its last renewal was due.
+    fn is_too_short_for_first_login(&self) -> bool {
+        let world = &self.client.world;
+        world.settings.auth == Auth::Later
+            && world.history().rights.is_auth_enabled
+            && self.ttl <= self.interval + RETRY + 20 * world.settings.peer_latency
     }
 
     /// Returns false if the client gives its lease up.
