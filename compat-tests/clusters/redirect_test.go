@@ -18,6 +18,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc/metadata"
 
 	. "etched.local/compat-tests/support/harness"
 )
@@ -276,4 +277,45 @@ func TestAClientWithAPasswordAndTwoEndpointsLeavesAMemberThatIsCutOff(t *testing
 	renewals, err := c.KeepAlive(t.Context(), lease.ID)
 	require.NoError(t, err)
 	require.NotNil(t, <-renewals, "the client has given its lease up")
+}
+
+func TestALoginThatRequiresALeaderLeavesAHungDiskButNotASlowOne(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members
+	slow := without(members, leader(t, members))[0]
+	admin := client(t, slow)
+	_, err := admin.UserAdd(soon(t), "root", "secret")
+	require.NoError(t, err)
+	_, err = admin.UserGrantRole(soon(t), "root", "root")
+	require.NoError(t, err)
+	_, err = admin.AuthEnable(soon(t))
+	require.NoError(t, err)
+
+	// The plain stub shows a rejection, which Go's client would hide by retrying.
+	stub := dialServices(t, slow)
+	ctx := metadata.AppendToOutgoingContext(t.Context(),
+		rpctypes.MetadataClientAPIVersionKey, "3.7", rpctypes.MetadataRequireLeaderKey, rpctypes.MetadataHasLeader)
+	results := make(chan error, 2)
+	login := func() {
+		_, err := stub.Authenticate(ctx, &pb.AuthenticateRequest{Name: "root", Password: "secret"})
+		results <- err
+	}
+
+	resume := sync.OnceFunc(hang(t, slow, "log"))
+	defer resume()
+	go login()
+	awaitImpairment(t, slow, "behind")
+	go login()
+	require.Never(t, func() bool { return len(results) > 0 }, 500*time.Millisecond, 10*time.Millisecond, "a login has ended")
+	resume()
+	require.NoError(t, <-results)
+	require.NoError(t, <-results)
+
+	defer hang(t, slow, "log")()
+	login()
+	require.ErrorContains(t, <-results, "request timed out")
+	awaitImpairment(t, slow, "stalled")
+	login()
+	require.ErrorContains(t, <-results, "there is no connection available")
 }

@@ -7,6 +7,7 @@
 //! | state of the member | what happens to a call that needs a quorum |
 //! | --- | --- |
 //! | unfit, with the `RedirectClients` gate | fails with [`Error::Redirect`], if the Go client retries it elsewhere |
+//! | unable to complete a login | a Go client's login that requires a leader fails in that way, even without the gate |
 //! | not published | waits until the member is published or closes the connection |
 //!
 //! Each decision follows from the member's state and the call itself. Nothing is remembered about earlier calls.
@@ -143,8 +144,10 @@ pub(super) fn applies(call: &Call) -> bool {
 fn is_redirected(call: &Call, phase: Phase) -> bool {
     // The Go client logs in before each keep-alive stream, without a deadline. If that login waited here, the client's
     // leases would expire. It requires a leader, so it has asked not to wait, and is redirected even without the gate.
+    // A member that is only `Behind` must still serve it, because the client may have no other endpoint.
     let is_impatient_login = call.method == Method::Authenticate && call.guard.requires_leader;
-    if is_impatient_login && call.client == Client::Go && phase.has(Impairment::Unpublished) {
+    let is_stuck = phase.has(Impairment::Unpublished) || phase.has(Impairment::Stalled);
+    if is_impatient_login && call.client == Client::Go && (is_stuck || phase.lacks_quorum()) {
         return true;
     }
     let is_unfit = match call.method {

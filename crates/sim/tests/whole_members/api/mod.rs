@@ -30,7 +30,7 @@ use crate::shrink;
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
 /// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 31] = [
+const FIXED_SEEDS: [u64; 33] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -49,9 +49,11 @@ const FIXED_SEEDS: [u64; 31] = [
     468_913_829,
     475_263_416,
     497_626_892,
+    552_249_217,
     623_361_895,
     651_775_165,
     669_394_585,
+    738_243_172,
     749_000_636,
     750_963_122,
     770_500_397,

@@ -1,6 +1,8 @@
 //! Leases and their renewals. The history checks that no lease expires earlier than a response has promised.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use etched_apply::error::Error;
 use etched_fuzz::Rng;
 use etched_member::state::gate::Gate;
 use etched_proto::etcdserverpb as pb;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::super::client::{APP, Client, Stream, Style, is, rpc};
 use super::super::history::{KEYS, SECRETS};
@@ -22,6 +24,8 @@ use super::keys;
 const RETRY: Duration = Duration::from_millis(500);
 /// Ten election timeouts. A Go client with several endpoints keeps such a lease while a single member fails.
 const SAFE_TTL: Duration = Duration::from_secs(10);
+/// Such a lease also survives one login that waits at the failing member for the request timeout.
+const SAFE_TTL_WITH_LOGIN: Duration = Duration::from_secs(15);
 
 /// A lease that is renewed until this is dropped.
 pub(super) struct Session {
@@ -53,6 +57,7 @@ impl Session {
             },
             gives_up: rng.chance(25),
             renews_once: client.style != Style::Go || rng.chance(10),
+            safe_ttl: Cell::new(SAFE_TTL),
         };
         let keepers = (0..count).map(keeper).map(|keeper| Task::spawn(keeper.run())).collect();
         Some(Self { client: Rc::clone(client), id, _keepers: keepers })
@@ -85,6 +90,7 @@ struct Keeper {
     gives_up: bool,
     /// Whether each renewal is a call of its own.
     renews_once: bool,
+    safe_ttl: Cell<Duration>,
 }
 
 impl Keeper {
@@ -109,7 +115,11 @@ impl Keeper {
         let Self { client, id, ttl, .. } = self;
         let world = &client.world;
         let renews_since = Instant::now();
+        let mut without_auth_at = None;
         while world.history().leases[id].revoked.is_none() {
+            if !world.history().rights.is_auth_enabled {
+                without_auth_at = Some(Instant::now());
+            }
             sleep(RETRY).await;
         }
         // Give a pending renewal time to be confirmed, or to learn that the lease is gone.
@@ -131,21 +141,21 @@ impl Keeper {
         let is_protected = world.liveness.has_one_victim_since(self.granted_at)
             && !self.renews_once
             && has_choice
-            && *ttl >= SAFE_TTL
+            && *ttl >= self.safe_ttl.get()
             && renews_since - self.granted_at < Duration::from_secs(1);
         let was_healthy = world.is_healthy_since(Instant::now() - *ttl - 2 * RETRY);
         assert!(!is_protected, "a lease is lost although a quorum was reachable: {id:x}");
-        assert!(
-            !was_healthy || self.is_too_short_for_first_login(),
-            "a lease is lost in a healthy cluster: {id:x}"
-        );
+        let is_excused = without_auth_at.is_some_and(|at| self.is_lost_to_first_login(at));
+        assert!(!was_healthy || is_excused, "a lease is lost in a healthy cluster: {id:x}");
     }
 
     /// As in etcd, enabling authentication ends the streams of renewals. The client then pauses, logs in and renews
-    /// again, which takes up to ten round trips between members since its last renewal was due.
-    fn is_too_short_for_first_login(&self) -> bool {
+    /// again, which takes up to ten round trips between members. A short lease expires within one TTL of the change.
+    fn is_lost_to_first_login(&self, without_auth_at: Instant) -> bool {
         let world = &self.client.world;
-        world.settings.auth == Auth::Later
+        // The leader's expiry and this client both poll.
+        let is_recent = without_auth_at.elapsed() < self.ttl + 6 * RETRY;
+        is_recent
             && world.history().rights.is_auth_enabled
             && self.ttl <= self.interval + RETRY + 20 * world.settings.peer_latency
     }
@@ -153,7 +163,7 @@ impl Keeper {
     /// Returns false if the client gives its lease up.
     async fn renew_on_stream(&self) -> bool {
         let began = Instant::now();
-        let mut stream = self.client.open(&rpc::KEEP_ALIVE).await;
+        let mut stream = self.open().await;
         self.check_login_was_not_kept(began);
         let opened = Instant::now();
         let mut sent = VecDeque::new();
@@ -188,6 +198,17 @@ impl Keeper {
                 }
             }
         }
+    }
+
+    async fn open(&self) -> Stream {
+        let mut opening = pin!(self.client.open(&rpc::KEEP_ALIVE));
+        if let Ok(stream) = timeout(STEERING, &mut opening).await {
+            return stream;
+        }
+        if self.client.world.settings.auth != Auth::Off {
+            self.safe_ttl.set(SAFE_TTL_WITH_LOGIN);
+        }
+        opening.await
     }
 
     /// A member without a quorum must not delay the login of a client that has other endpoints.
