@@ -4,6 +4,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use etched_apply::error::Error;
 use etched_cluster::initial::InitialMember;
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
@@ -12,7 +13,7 @@ use etched_wal::disk::Disk as _;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::super::client::{Client, ROOT, rpc};
+use super::super::client::{Client, ROOT, is, rpc};
 use super::super::machine::{Machine, Standing};
 use super::super::plan::{Fault, below};
 use super::super::world::World;
@@ -103,14 +104,23 @@ pub(in super::super) async fn replace(world: &Rc<World>, machine: &Machine, rng:
             .find(|member| member.peer_ur_ls == [url.as_str()])
             .expect("it was added");
         if own.is_learner {
-            let _ = client
-                .call::<()>(&rpc::PROMOTE_MEMBER, &pb::MemberPromoteRequest { id: own.id })
-                .await;
+            promote(client, own.id, rng).await;
         } else if machine.api().is_some_and(|api| api.member.lifecycle.is_published()) {
             world.count("replaced members", 1);
             return machine.standing.set(Standing::Member);
         }
         sleep(PAUSE).await;
+    }
+}
+
+/// A follower forwards the token to the leader. If the leader has restarted and forgotten that token, the call times out,
+/// as in etcd. The administrator then runs the command again, which logs in anew.
+async fn promote(client: &Client, id: u64, rng: &mut Rng) {
+    let request = pb::MemberPromoteRequest { id };
+    let result = client.call::<()>(&rpc::PROMOTE_MEMBER, &request).await;
+    if result.is_err_and(|status| is(&status, Error::Timeout)) {
+        let client = Client::at(&client.world, ROOT, client.endpoints[0], rng);
+        let _ = client.call::<()>(&rpc::PROMOTE_MEMBER, &request).await;
     }
 }
 
