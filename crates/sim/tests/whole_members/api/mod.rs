@@ -30,7 +30,7 @@ use crate::shrink;
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
 /// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 34] = [
+const FIXED_SEEDS: [u64; 35] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -41,6 +41,7 @@ const FIXED_SEEDS: [u64; 34] = [
     134_738_273,
     136_624_131,
     157_159_245,
+    160_082_769,
     173_488_243,
     210_216_700,
     271_081_063,

@@ -38,6 +38,9 @@ use crate::http1;
 use crate::pipe::{Port, Route};
 use crate::snapshots::{self, Body};
 
+/// The transport's dial timeout, with the default election timeout.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// What listens at a peer URL.
 #[derive(Clone)]
 pub(crate) enum Listener {
@@ -108,6 +111,7 @@ struct Call {
     from: String,
     to: String,
     request: Request<Bytes>,
+    is_idempotent: bool,
     caller: oneshot::Sender<Response<Bytes>>,
 }
 
@@ -123,12 +127,12 @@ impl PeerHttp for Dialer {
         &'a self,
         url: &'a str,
         request: Request<Bytes>,
-        _: bool,
+        is_idempotent: bool,
         wait: Duration,
     ) -> ResponseFuture<'a, Bytes> {
         let (caller, response) = oneshot::channel();
-        let _ =
-            self.calls.send(Call { from: self.from.clone(), to: url.to_owned(), request, caller });
+        let from = self.from.clone();
+        let _ = self.calls.send(Call { from, to: url.to_owned(), request, is_idempotent, caller });
         Box::pin(async move {
             timeout(wait, response)
                 .await
@@ -322,11 +326,10 @@ impl Wires {
     }
 
     async fn call(self: Rc<Self>, call: Call) -> Option<()> {
-        let Call { from, to, request, mut caller } = call;
+        let Call { from, to, request, is_idempotent, mut caller } = call;
         sleep(self.delay).await;
         if self.is_cut(&from, &to) || self.is_cut(&to, &from) {
-            caller.closed().await;
-            return None;
+            return lose(caller, is_idempotent).await;
         }
         let route = Route { latency: Duration::ZERO, buffer_bytes: usize::MAX };
         let client_port = self.client_ports.borrow().get(&to).cloned();
@@ -364,9 +367,19 @@ impl Wires {
         };
         sleep(self.delay).await;
         if self.is_cut(&to, &from) {
-            caller.closed().await;
+            return lose(caller, is_idempotent).await;
         }
         caller.send(response).ok()
+    }
+}
+
+/// Ends a call that a partition has dropped. The real transport gives up on an idempotent request after the dial timeout,
+/// so that its caller can repeat it.
+async fn lose(mut caller: oneshot::Sender<Response<Bytes>>, is_idempotent: bool) -> Option<()> {
+    tokio::select! {
+        biased;
+        () = caller.closed() => None,
+        () = sleep(DIAL_TIMEOUT), if is_idempotent => None,
     }
 }
 
