@@ -210,18 +210,23 @@ func TestAStopFailsNoRenewalOfTheGateway(t *testing.T) {
 	renewers.Wait()
 }
 
-// cutOffWithUsers starts three members with the user root, and cuts the last one off.
-func cutOffWithUsers(t *testing.T, flags ...string) (healthy, cut *Server) {
-	members, relays := behindRelays(t, threeEtched, 0, append(flags, "--bcrypt-cost=4")...)
-	cut = members[2]
-	cutID := id(t, cut)
-	admin := client(t, cut)
+func enableAuthWithRoot(t *testing.T, s *Server) {
+	t.Helper()
+	admin := client(t, s)
 	_, err := admin.UserAdd(soon(t), "root", "secret")
 	require.NoError(t, err)
 	_, err = admin.UserGrantRole(soon(t), "root", "root")
 	require.NoError(t, err)
 	_, err = admin.AuthEnable(soon(t))
 	require.NoError(t, err)
+}
+
+// cutOffWithUsers starts three members with the user root, and cuts the last one off.
+func cutOffWithUsers(t *testing.T, flags ...string) (healthy, cut *Server) {
+	members, relays := behindRelays(t, threeEtched, 0, append(flags, "--bcrypt-cost=4")...)
+	cut = members[2]
+	cutID := id(t, cut)
+	enableAuthWithRoot(t, cut)
 	isolate(relays, cut, cutID)
 	awaitImpairment(t, cut, "no_leader")
 	return members[0], cut
@@ -284,13 +289,7 @@ func TestALoginThatRequiresALeaderLeavesAHungDiskButNotASlowOne(t *testing.T) {
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members
 	slow := without(members, leader(t, members))[0]
-	admin := client(t, slow)
-	_, err := admin.UserAdd(soon(t), "root", "secret")
-	require.NoError(t, err)
-	_, err = admin.UserGrantRole(soon(t), "root", "root")
-	require.NoError(t, err)
-	_, err = admin.AuthEnable(soon(t))
-	require.NoError(t, err)
+	enableAuthWithRoot(t, slow)
 
 	// The plain stub shows a rejection, which Go's client would hide by retrying.
 	stub := dialServices(t, slow)

@@ -114,7 +114,7 @@ pub(in super::super) async fn replace(world: &Rc<World>, machine: &Machine, rng:
 }
 
 /// A follower forwards the token to the leader. If the leader has restarted and forgotten that token, the call times out,
-/// as in etcd. The administrator then runs the command again, which logs in anew.
+/// as in etcd. The administrator then runs the command again, with a new login.
 async fn promote(client: &Client, id: u64, rng: &mut Rng) {
     let request = pb::MemberPromoteRequest { id };
     let result = client.call::<()>(&rpc::PROMOTE_MEMBER, &request).await;
