@@ -64,10 +64,10 @@ pub(super) async fn monitor(upstream: Weak<Upstream>) {
 /// Probes an endpoint and records the result. Returns true if the endpoint confirmed that it has a leader.
 async fn probe(link: Rc<EndpointPool>) -> bool {
     let health = match CallSlot::try_acquire(&link) {
-        Some(slot) => timeout(TIMEOUT, ask(slot)).await.unwrap_or(Some(Health::Silent)),
+        Some(slot) => timeout(TIMEOUT, ask(slot)).await.unwrap_or(Some(Health::Unusable)),
         // Streams are still open on a retired connection, but no new connection can be made. Count this as a failed
         // probe.
-        None if !link.is_connected() && !link.failover.is_closed() => Some(Health::Silent),
+        None if !link.is_connected() && !link.failover.is_closed() => Some(Health::Unusable),
         None => None,
     };
     let Some(health) = health else { return false };
@@ -94,10 +94,29 @@ async fn ask(mut slot: CallSlot) -> Option<Health> {
     let _ = body.send_data(with_prefix(&[]), true);
     let mut received = UpstreamResponse::new(response.await.ok()?, None);
     if let Some(status) = received.trailers_only_status() {
-        let lacks_leader = [NO_LEADER, LEARNER].contains(&status.message());
-        return Some(if lacks_leader { Health::NoLeader } else { Health::HasLeader });
+        return Some(health_after(status.message()));
     }
     // Read the response to the end, or the server would count the call as cancelled.
     while let Some(Ok(_)) = std::future::poll_fn(|context| received.poll_data(context)).await {}
     Some(Health::HasLeader)
+}
+
+/// Interprets the error with which a member has answered a probe.
+fn health_after(error: &str) -> Health {
+    match error {
+        NO_LEADER => Health::NoLeader,
+        LEARNER => Health::Unusable,
+        _ => Health::HasLeader,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_learner_ranks_below_a_voter_that_waits_for_an_election() {
+        assert!(health_after(LEARNER) < health_after(NO_LEADER));
+        assert!(health_after(NO_LEADER) < health_after("unknown service grpc.health.v1.Health"));
+    }
 }

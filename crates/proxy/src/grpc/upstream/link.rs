@@ -25,7 +25,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// The result of an endpoint's last probe, from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
-    Silent,
+    /// The endpoint does not respond, or is a learner.
+    Unusable,
     NoLeader,
     HasLeader,
 }

@@ -154,7 +154,7 @@ impl Upstream {
         // Use only the healthiest of the connected endpoints, even if none has a free stream now. The pool will soon
         // open another connection. During an election, this keeps calls away from the frozen leader that caused it.
         let connected = links.iter().filter(|link| link.is_connected());
-        let best = connected.map(|link| link.health.get()).max().unwrap_or(Health::Silent);
+        let best = connected.map(|link| link.health.get()).max().unwrap_or(Health::Unusable);
         let in_turn = (0..links.len()).map(|_| &links[self.next_index() % links.len()]);
         in_turn.filter(|link| link.health.get() >= best).find_map(CallSlot::try_acquire)
     }
