@@ -18,7 +18,9 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	. "etched.local/compat-tests/support/harness"
 )
@@ -288,7 +290,8 @@ func TestALoginThatRequiresALeaderLeavesAHungDiskButNotASlowOne(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, "--bcrypt-cost=4").Members
-	slow := without(members, leader(t, members))[0]
+	healthy := leader(t, members)
+	slow := without(members, healthy)[0]
 	enableAuthWithRoot(t, slow)
 
 	// The plain stub shows a rejection, which Go's client would hide by retrying.
@@ -317,4 +320,18 @@ func TestALoginThatRequiresALeaderLeavesAHungDiskButNotASlowOne(t *testing.T) {
 	awaitImpairment(t, slow, "stalled")
 	login()
 	require.ErrorContains(t, <-results, "there is no connection available")
+
+	// Go's client sends its previous token with a login. The member must not wait 7 seconds to apply that token.
+	previous, err := client(t, healthy).Authenticate(soon(t), "root", "secret")
+	require.NoError(t, err)
+	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, previous.Token), 6*time.Second)
+	defer cancel()
+	login()
+	require.ErrorContains(t, <-results, "there is no connection available")
+
+	// The keep-alive stream that follows a login must not wait for its token either.
+	renewals, err := stub.LeaseKeepAlive(ctx)
+	require.NoError(t, err)
+	_, err = renewals.Recv()
+	require.Equal(t, codes.Unavailable, status.Code(err), "%v", err)
 }

@@ -132,6 +132,10 @@ fn dispatch_with_credentials(
     if credentials.is_empty() {
         dispatch(call, request, NoCredentials)
     } else if call.api.member.is_token_ahead(&credentials) {
+        // The Go client sends its previous token with every login, but a login does not depend on that token.
+        if call.method == Method::Authenticate {
+            return dispatch(call, request, NoCredentials);
+        }
         Box::pin(async move {
             let is_redirected = tokio::select! {
                 biased;

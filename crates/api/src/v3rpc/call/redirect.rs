@@ -146,8 +146,7 @@ fn is_redirected(call: &Call, phase: Phase) -> bool {
     // leases would expire. It requires a leader, so it has asked not to wait, and is redirected even without the gate.
     // A member that is only `Behind` must still serve it, because the client may have no other endpoint.
     let is_impatient_login = call.method == Method::Authenticate && call.guard.requires_leader;
-    let is_stuck = phase.has(Impairment::Unpublished) || phase.has(Impairment::Stalled);
-    if is_impatient_login && call.client == Client::Go && (is_stuck || phase.lacks_quorum()) {
+    if is_impatient_login && call.client == Client::Go && is_stuck(phase) {
         return true;
     }
     let is_unfit = match call.method {
@@ -159,6 +158,11 @@ fn is_redirected(call: &Call, phase: Phase) -> bool {
         _ => phase.is_unfit(),
     };
     is_unfit && call.client == Client::Go && call.api.member.config.has(Gate::RedirectClients)
+}
+
+/// Whether a member in this phase cannot be expected to apply new entries before a request times out.
+fn is_stuck(phase: Phase) -> bool {
+    phase.lacks_quorum() || phase.has(Impairment::Unpublished) || phase.has(Impairment::Stalled)
 }
 
 /// Returns a predicate for the phases in which a watch should move to another member. A watch that requires a leader
@@ -180,10 +184,9 @@ pub(in crate::v3rpc) async fn until_unfit(call: &Call) {
         && !matches!(call.method, Method::RangeStream | Method::Observe | Method::Snapshot);
     let can_redirect = is_repeated && member.config.has(Gate::RedirectClients);
     // Redirect renewals even without the feature gate, so that a lease does not expire because its client is waiting on
-    // a member that lacks a quorum.
+    // a member that cannot apply the token.
     let renews = is_repeated && call.method == Method::LeaseKeepAlive;
-    let must_leave =
-        |phase: Phase| can_redirect && phase.is_unfit() || renews && phase.lacks_quorum();
+    let must_leave = |phase: Phase| can_redirect && phase.is_unfit() || renews && is_stuck(phase);
     member.lifecycle.wait_for(must_leave).await;
     sleep(HOLD).await;
 }
