@@ -45,6 +45,8 @@ const PROMPT: Duration = Duration::from_secs(5);
 const USER_CHANGES: &str = "starts and ends of user changes";
 const ATTEMPTS_MAX: usize = 100;
 const BACKOFF: Duration = Duration::from_millis(25);
+/// How long Go's client waits after it has failed to open a keep-alive stream.
+const KEEP_ALIVE_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Style {
@@ -315,7 +317,9 @@ impl Client {
         trail: &mut Trail,
     ) -> Result<M, Status> {
         let began = Instant::now();
-        let token = self.token.borrow().clone().filter(|_| rpc.name != rpc::AUTHENTICATE.name);
+        // Only Go's client sends its previous token with a login.
+        let is_login = rpc.name == rpc::AUTHENTICATE.name;
+        let token = self.token.borrow().clone().filter(|_| !is_login || self.style == Style::Go);
         let text = token.as_ref().map(|token| token.text.as_str());
         // A member that has not applied AuthEnable yet accepts any token.
         let checking = self
@@ -354,7 +358,7 @@ impl Client {
             (Ok(_), _) if is_invalid && self.must_know_rights(rpc, began) => {
                 panic!("a call succeeds without a valid token: {name}")
             }
-            (Ok(_), Some(token)) if checks_tokens(place) => {
+            (Ok(_), Some(token)) if !is_login && checks_tokens(place) => {
                 _ = token.accepted_by.borrow_mut().insert(place)
             }
             (Err(status), Some(token)) if is(status, Error::InvalidAuthToken) => {
@@ -432,7 +436,7 @@ impl Client {
         while self.world.settings.auth != Auth::Off
             && self.log_in(&mut Trail { requires_leader, ..Trail::default() }).await.is_err()
         {
-            sleep(4 * BACKOFF).await;
+            sleep(if requires_leader { KEEP_ALIVE_PAUSE } else { 4 * BACKOFF }).await;
         }
         self.reopen(rpc).await
     }

@@ -15,7 +15,7 @@ pub(crate) struct Rpc {
 
 impl Rpc {
     pub(super) fn changes_users(&self) -> bool {
-        self.route.starts_with("auth/") && !self.is_repeatable
+        self.route.starts_with("auth/") && !self.is_repeatable && self.name != AUTHENTICATE.name
     }
 }
 
@@ -56,7 +56,7 @@ pub(crate) const PROCLAIM: Rpc = write("v3electionpb.Election/Proclaim", "electi
 pub(crate) const RESIGN: Rpc = write("v3electionpb.Election/Resign", "election/resign");
 pub(crate) const OBSERVE: Rpc = long("v3electionpb.Election/Observe", "election/observe");
 
-pub(crate) const AUTHENTICATE: Rpc = read("etcdserverpb.Auth/Authenticate", "auth/authenticate");
+pub(crate) const AUTHENTICATE: Rpc = write("etcdserverpb.Auth/Authenticate", "auth/authenticate");
 pub(crate) const ENABLE_AUTH: Rpc = write("etcdserverpb.Auth/AuthEnable", "auth/enable");
 pub(crate) const ADD_USER: Rpc = write("etcdserverpb.Auth/UserAdd", "auth/user/add");
 pub(crate) const ADD_ROLE: Rpc = write("etcdserverpb.Auth/RoleAdd", "auth/role/add");

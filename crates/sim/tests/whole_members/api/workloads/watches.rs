@@ -384,7 +384,10 @@ impl<'a> Follower<'a> {
         let are_synced = self.watchers.iter().all(|it| {
             it.created.is_some_and(|it| it.is_synced && it.at <= created.at + PROMPT / 3)
         });
-        let fault = world.liveness.sole(created.at).filter(|_| has_choice && are_synced);
+        // Enabling authentication also ends streams, and the proxy cannot request progress before that.
+        let only_faults_end_streams = world.settings.auth != Auth::Later;
+        let is_predictable = has_choice && are_synced && only_faults_end_streams;
+        let fault = world.liveness.sole(created.at).filter(|_| is_predictable);
         // An isolated member can still report its progress.
         let known_at = fault
             .map(|it| it.began - if it.fault == Fault::Isolate { PROMPT / 3 } else { REFRESH });
