@@ -144,7 +144,9 @@ impl Liveness {
         let has_disk_fault = faults.iter().any(Disturbance::is_of_disk);
         let delay = if has_disk_fault { RECOVERY } else { FAILOVER };
         // When one of several faults ends, the victim may become the leader while another one continues.
-        let changed = |it: &Disturbance| it.ended.filter(|_| faults.len() > 1).unwrap_or(it.began);
+        // The victim may also resume a campaign that an earlier fault caused, and so depose the leader.
+        let overlaps = |it: &Disturbance| self.since(it.began).len() > 1;
+        let changed = |it: &Disturbance| it.ended.filter(|_| overlaps(it)).unwrap_or(it.began);
         machine < self.size
             && machine != victim
             && !self.has_split_vote_since(time)

@@ -30,7 +30,7 @@ use crate::shrink;
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
 /// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 36] = [
+const FIXED_SEEDS: [u64; 37] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -61,6 +61,7 @@ const FIXED_SEEDS: [u64; 36] = [
     750_963_122,
     770_500_397,
     824_895_398,
+    833_224_484,
     839_951_835,
     888_968_057,
     906_502_580,
