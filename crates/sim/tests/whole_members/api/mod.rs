@@ -30,7 +30,7 @@ use crate::shrink;
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
 /// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 37] = [
+const FIXED_SEEDS: [u64; 38] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -53,6 +53,7 @@ const FIXED_SEEDS: [u64; 37] = [
     475_263_416,
     497_626_892,
     552_249_217,
+    570_173_354,
     623_361_895,
     651_775_165,
     669_394_585,

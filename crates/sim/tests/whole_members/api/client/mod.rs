@@ -45,8 +45,6 @@ const PROMPT: Duration = Duration::from_secs(5);
 const USER_CHANGES: &str = "starts and ends of user changes";
 const ATTEMPTS_MAX: usize = 100;
 const BACKOFF: Duration = Duration::from_millis(25);
-/// How long Go's client waits after it has failed to open a keep-alive stream.
-const KEEP_ALIVE_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Style {
@@ -430,15 +428,24 @@ impl Client {
         }
     }
 
-    /// Opens a stream. Like Go's client, it logs in first, and requires a leader for the login of a keep-alive stream.
+    /// Opens a stream, and retries its login until that succeeds.
     pub(super) async fn open(&self, rpc: &Rpc) -> Stream {
-        let requires_leader = rpc.name == rpc::KEEP_ALIVE.name;
-        while self.world.settings.auth != Auth::Off
-            && self.log_in(&mut Trail { requires_leader, ..Trail::default() }).await.is_err()
-        {
-            sleep(if requires_leader { KEEP_ALIVE_PAUSE } else { 4 * BACKOFF }).await;
+        loop {
+            match self.try_open(rpc).await {
+                Some(stream) => return stream,
+                None => sleep(4 * BACKOFF).await,
+            }
         }
-        self.reopen(rpc).await
+    }
+
+    /// Opens a stream, unless its login fails. Like Go's client, it logs in first, and requires a leader for the login
+    /// of a keep-alive stream.
+    pub(super) async fn try_open(&self, rpc: &Rpc) -> Option<Stream> {
+        if self.world.settings.auth != Auth::Off {
+            let requires_leader = rpc.name == rpc::KEEP_ALIVE.name;
+            self.log_in(&mut Trail { requires_leader, ..Trail::default() }).await.ok()?;
+        }
+        Some(self.reopen(rpc).await)
     }
 
     /// Opens a stream without a new login, as gRPC does after a refusal.

@@ -162,9 +162,7 @@ impl Keeper {
 
     /// Returns false if the client gives its lease up.
     async fn renew_on_stream(&self) -> bool {
-        let began = Instant::now();
         let mut stream = self.open().await;
-        self.check_login_was_not_kept(began);
         let opened = Instant::now();
         let mut sent = VecDeque::new();
         let mut due = Instant::now();
@@ -201,7 +199,17 @@ impl Keeper {
     }
 
     async fn open(&self) -> Stream {
-        let mut opening = pin!(self.client.open(&rpc::KEEP_ALIVE));
+        let mut opening = pin!(async {
+            loop {
+                let began = Instant::now();
+                let stream = self.client.try_open(&rpc::KEEP_ALIVE).await;
+                self.check_login_was_not_kept(began);
+                match stream {
+                    Some(stream) => return stream,
+                    None => sleep(RETRY).await,
+                }
+            }
+        });
         if let Ok(stream) = timeout(STEERING, &mut opening).await {
             return stream;
         }
