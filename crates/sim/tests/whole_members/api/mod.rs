@@ -30,7 +30,7 @@ use crate::shrink;
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
 /// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 38] = [
+const FIXED_SEEDS: [u64; 39] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -57,6 +57,7 @@ const FIXED_SEEDS: [u64; 38] = [
     623_361_895,
     651_775_165,
     669_394_585,
+    721_804_841,
     738_243_172,
     749_000_636,
     750_963_122,

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::super::client::{APP, Client, Stream, Style, is, rpc};
 use super::super::history::{KEYS, SECRETS};
-use super::super::liveness::{Disturbance, STEERING};
+use super::super::liveness::STEERING;
 use super::super::machine::Machine;
 use super::super::plan::{Auth, Fault, below, millis};
 use super::super::world::{Task, World};
@@ -130,15 +130,18 @@ impl Keeper {
             .filter(|_| client.is_proxied())
             .map_or(client.endpoints.len(), |proxy| proxy.endpoints);
         // With two endpoints, each login can take the healthy member and each stream the other one.
-        let has_disk_fault =
-            world.liveness.since(self.granted_at).iter().any(Disturbance::is_of_disk);
+        let faults = world.liveness.since(self.granted_at);
+        let disk_faults = faults.iter().filter(|fault| fault.is_of_disk()).count();
         let breaks_cycle = match world.settings.auth {
             Auth::Off => true,
             Auth::Later => false,
-            Auth::On => world.has(Gate::RedirectClients) || !has_disk_fault,
+            Auth::On => world.has(Gate::RedirectClients) || disk_faults == 0,
         };
         let has_choice = endpoints > 2 || endpoints == 2 && (breaks_cycle || client.is_proxied());
+        // A member that makes progress between two hangs is only slow, so each hang can delay a login.
+        let had_slow_logins = self.safe_ttl.get() == SAFE_TTL_WITH_LOGIN && disk_faults > 1;
         let is_protected = world.liveness.has_one_victim_since(self.granted_at)
+            && !had_slow_logins
             && !self.renews_once
             && has_choice
             && *ttl >= self.safe_ttl.get()
