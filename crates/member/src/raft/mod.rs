@@ -442,9 +442,13 @@ impl<D: Disk> RaftThread<D> {
         status.commit.store(self.node.commit(), Ordering::Release);
         // A member that has just become the only member must first apply all entries that its former peers may have
         // acknowledged.
-        let is_complete =
-            status.is_sole_leader.load(Ordering::Relaxed) || self.applied == self.node.commit();
-        status.is_sole_leader.store(self.node.is_sole_leader() && is_complete, Ordering::Release);
+        let was_sole = status.is_sole_leader.load(Ordering::Relaxed);
+        let is_complete = was_sole || self.applied == self.node.commit();
+        let is_sole = self.node.is_sole_leader() && is_complete;
+        status.is_sole_leader.store(is_sole, Ordering::Release);
+        if is_sole && !was_sole {
+            self.member.raft.pauses.reset();
+        }
     }
 
     fn run_timers(&mut self, now: Instant) {

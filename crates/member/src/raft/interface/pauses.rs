@@ -23,10 +23,15 @@ impl PauseDetector {
     /// another `limit`.
     pub(crate) fn record_tick(&self, now: Instant, gap: Duration, limit: Duration) {
         let mut ticks = self.0.lock();
-        ticks.last = Some(now);
-        if gap > limit {
+        let previous = ticks.last.replace(now);
+        if previous.is_some() && gap > limit {
             ticks.recent_until = Some(now + limit);
         }
+    }
+
+    /// Forgets all ticks. A single member does not tick, so the time until it has a peer again is not a pause.
+    pub(crate) fn reset(&self) {
+        *self.0.lock() = Ticks::default();
     }
 
     /// Whether the process has just been paused for more than `limit`.
@@ -57,5 +62,17 @@ mod tests {
         detector.record_tick(at(1900), LIMIT / 5, LIMIT);
         assert!(detector.has_just_resumed(at(1950), LIMIT));
         assert!(!detector.has_just_resumed(at(2000), LIMIT));
+    }
+
+    #[test]
+    fn the_time_as_a_single_member_is_not_a_pause() {
+        let detector = PauseDetector::default();
+        let start = Instant::now();
+        detector.record_tick(start, LIMIT / 5, LIMIT);
+        detector.reset();
+        let later = start + 10 * LIMIT;
+        assert!(!detector.has_just_resumed(later, LIMIT), "before the next tick");
+        detector.record_tick(later, 10 * LIMIT, LIMIT);
+        assert!(!detector.has_just_resumed(later, LIMIT), "after the next tick");
     }
 }

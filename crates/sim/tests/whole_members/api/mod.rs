@@ -30,7 +30,7 @@ use crate::shrink;
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
 /// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 39] = [
+const FIXED_SEEDS: [u64; 40] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -42,6 +42,7 @@ const FIXED_SEEDS: [u64; 39] = [
     136_624_131,
     157_159_245,
     160_082_769,
+    171_396_755,
     173_488_243,
     210_216_700,
     271_081_063,
