@@ -30,7 +30,7 @@ use crate::shrink;
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
 /// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 40] = [
+const FIXED_SEEDS: [u64; 41] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -47,6 +47,7 @@ const FIXED_SEEDS: [u64; 40] = [
     210_216_700,
     271_081_063,
     351_194_337,
+    360_019_378,
     395_633_632,
     432_054_385,
     437_994_392,

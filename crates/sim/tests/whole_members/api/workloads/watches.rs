@@ -9,6 +9,7 @@ use etched_apply::error::Error;
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
+use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
@@ -25,8 +26,10 @@ const PROMPT: Duration = Duration::from_secs(3);
 const REPETITIONS: usize = 6;
 /// The proxy requests progress at least this often.
 const REFRESH: Duration = Duration::from_secs(12);
-/// Without a memory limit, a stream queues the events of at least this many revisions, whatever their size.
+/// Without a memory limit, a stream queues the events of at least this many revisions, up to [`QUEUED_BYTES`].
 const QUEUED_REVISIONS: i64 = 30;
+/// A stream's share of the watch reserve (64 MiB) while three streams are slow. A single slow stream gets 32 MiB.
+const QUEUED_BYTES: usize = 16 << 20;
 
 /// A client's side of one stream.
 struct Follower<'a> {
@@ -36,6 +39,8 @@ struct Follower<'a> {
     opened: Instant,
     last_id: i64,
     is_half_closed: bool,
+    /// The total size of the responses so far.
+    received_bytes: usize,
     /// The fragments of a response so far.
     fragments: Option<pb::WatchResponse>,
     /// When the client has sent the first progress request that is still unanswered.
@@ -123,6 +128,7 @@ impl<'a> Follower<'a> {
             opened: Instant::now(),
             last_id: 0,
             is_half_closed: false,
+            received_bytes: 0,
             fragments: None,
             asked_at: None,
             repetitions: Vec::new(),
@@ -265,6 +271,7 @@ impl<'a> Follower<'a> {
 
     /// Returns false if the client has to open another stream.
     fn receive(&mut self, response: pb::WatchResponse) -> bool {
+        self.received_bytes += response.encoded_len();
         let Some(response) = self.join_fragments(response) else { return true };
         let client = self.client;
         let history = &mut *client.world.history();
@@ -341,6 +348,7 @@ impl<'a> Follower<'a> {
     }
 
     fn on_compacted(&mut self, history: &History, at: usize, compacted: i64) -> bool {
+        self.client.log(format_args!("is canceled after {} bytes", self.received_bytes));
         let needed = self.first_needed(history, &self.watchers[at]);
         let is_true = needed < compacted && compacted <= history.compacted;
         assert!(
@@ -376,7 +384,9 @@ impl<'a> Follower<'a> {
             return watcher.next - i64::from(self.client.is_proxied());
         };
         if !self.client.is_proxied() {
-            let is_queued = world.settings.budgets.limit.is_none();
+            // Queued responses arrive before the cancellation, so the queue never held more than the client has received.
+            let is_queued =
+                world.settings.budgets.limit.is_none() && self.received_bytes < QUEUED_BYTES;
             return watcher.next + if is_queued { QUEUED_REVISIONS } else { 0 };
         }
         // The proxy resumes at the last revision that it knows the watcher to have reached.
