@@ -52,6 +52,10 @@ func TestWatchersOfOneRangeShareAWatch(t *testing.T) {
 		server := Start(t, kind)
 		proxy := before(t, server)
 		client := connect(t, proxy.Address)
+		hasFewWatches := func() bool {
+			// etcd's proxy has two watches of its own.
+			return metric(t, server.Client, "/metrics", "etcd_debugging_mvcc_watcher_total") <= 3
+		}
 		var channels []clientv3.WatchChan
 		for range watchers {
 			events := client.Watch(t.Context(), "k", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
@@ -59,6 +63,10 @@ func TestWatchersOfOneRangeShareAWatch(t *testing.T) {
 				t.Fatal(answer)
 			}
 			channels = append(channels, events)
+			// etcd's proxy merges watches in the background, and never merges two that have five watchers each.
+			if server.Real() {
+				Eventually(t, "the proxy has merged the new watch", hasFewWatches)
+			}
 		}
 		for number := range 3 {
 			revision := put(t, client, fmt.Sprint("k", number), "v")
@@ -69,10 +77,7 @@ func TestWatchersOfOneRangeShareAWatch(t *testing.T) {
 				}
 			}
 		}
-		Eventually(t, "the server has few watches", func() bool {
-			// etcd's proxy has two watches of its own.
-			return metric(t, server.Client, "/metrics", "etcd_debugging_mvcc_watcher_total") <= 3
-		})
+		Eventually(t, "the server has few watches", hasFewWatches)
 		// etcd does not count watchers that find together later.
 		saved := metric(t, proxy.Address, "/proxy/metrics", "etcd_grpc_proxy_watchers_coalescing_total")
 		if saved < watchers-3 && !server.Real() {
