@@ -122,21 +122,24 @@ pub async fn join(config: &Config, peer_client: &PeerClient) -> Result<InitialCl
     Ok(initial)
 }
 
-/// Asks `urls` in turn for the members of the cluster, until one answers.
+/// Asks `urls` in turn for the members of the cluster, until one lists them.
 async fn fetch_cluster(
     peer_client: &PeerClient,
     urls: &[String],
     wait: Duration,
     log_errors: bool,
 ) -> Result<ExistingCluster, &'static str> {
+    let mut failure = "could not retrieve cluster information from the given URLs";
     for url in urls {
         let response = peer_client.request(url, PeerRequest::get("/members"), wait).await;
         let joined = response
             .map_err(FetchMembersError::Request)
             .and_then(|peer_response| read_members(&peer_response));
         match joined {
+            // This peer has joined but has not received the log yet. The cluster may need the local member's vote to
+            // elect a leader that can send it.
             Ok(joined) if joined.members.is_empty() => {
-                return Err("failed to get raft cluster member(s) from the given URLs");
+                failure = "failed to get raft cluster member(s) from the given URLs";
             }
             Ok(joined) => return Ok(joined),
             Err(error) if log_errors => {
@@ -146,7 +149,7 @@ async fn fetch_cluster(
             Err(_) => {}
         }
     }
-    Err("could not retrieve cluster information from the given URLs")
+    Err(failure)
 }
 
 /// The reason why a peer's member list could not be fetched.
