@@ -149,8 +149,9 @@ def failure(programs: Programs, finder: str, bug: str, seed: int | None) -> str 
 def find(programs: Programs, finder: str, bug: dict[str, Any], as_gate: bool) -> str | None:
     """How a finder has found a bug. A finder that also fails without the bug ends the run."""
     began = time.monotonic()
-    seeds = range(1, SEEDS_MAX[finder] + 1) if finder in SEEDS_MAX and not as_gate else [None]
-    for seed in seeds:
+    seeds = range(1, SEEDS_MAX[finder] + 1) if finder in SEEDS_MAX and not as_gate else range(0)
+    # Without a seed, a simulation runs its fixed seeds, which reach cases that are too rare for the range.
+    for seed in [*seeds, None]:
         output = failure(programs, finder, bug["name"], seed)
         if output is None or (finder in SUITES and bug["says"] not in output):
             continue

@@ -100,8 +100,12 @@ impl Outcome {
 pub(crate) struct Checks {
     effects: BTreeMap<u64, u64>,
     states: BTreeMap<u64, u64>,
-    /// The leader of each term: its member id, and how many times its machine had started a member.
-    leaders: BTreeMap<u64, (u64, u64)>,
+    /// The member that was elected in each term.
+    leaders: BTreeMap<u64, u64>,
+    /// The process that acted as the leader of each term: how many times its machine had started a member.
+    leader_lives: BTreeMap<u64, u64>,
+    /// The members that have applied their own removal.
+    pub(crate) removed: BTreeSet<u64>,
     hashes: BTreeMap<(i64, i64), u32>,
     /// The events of each revision.
     history: BTreeMap<i64, Vec<Event>>,
@@ -145,9 +149,18 @@ pub(crate) struct SentRenewal {
 }
 
 impl Checks {
-    pub(crate) fn leads(&mut self, id: u64, life: u64, term: u64) {
-        let first = *self.leaders.entry(term).or_insert((id, life));
-        assert_eq!(first, (id, life), "a term has two leaders: {term}");
+    /// Checks that no other member was elected in `term`.
+    pub(crate) fn elected(&mut self, id: u64, term: u64) {
+        let first = *self.leaders.entry(term).or_insert(id);
+        assert_eq!(first, id, "a term has two leaders: {term}");
+    }
+
+    /// Checks that only one process sends or commits entries as the leader of `term`. A sole voter that crashes before
+    /// its vote is on disk wins the same term again, which is safe only if the first process has done neither.
+    pub(crate) fn acts_as_leader(&mut self, id: u64, life: u64, term: u64) {
+        self.elected(id, term);
+        let first = *self.leader_lives.entry(term).or_insert(life);
+        assert_eq!(first, life, "two processes lead one term: member {id}, term {term}");
     }
 
     /// Records and checks the entries that member `id` has applied.

@@ -31,6 +31,16 @@ const WATCHES_MAX: usize = 6;
 /// The delay of a disk that hangs until it is repaired.
 pub(crate) const HANGS: Duration = Duration::from_hours(1);
 
+/// The state of a cluster after all faults are healed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub(crate) enum Recovery {
+    Complete,
+    /// A member crashed after it had stored its own removal, and the other voters need its vote to learn of that
+    /// removal. As in etcd, the member refuses to start and the cluster stays without a leader. See decision 0074.
+    QuorumLost,
+}
+
 /// The machines and the clients.
 pub(crate) struct Cluster<'r> {
     pub(crate) hosts: Vec<Host>,
@@ -58,9 +68,10 @@ pub(crate) fn run(seed: u64, actions: &[Action]) -> Outcome {
             }
             cluster.act(action);
         }
-        cluster.calm();
-        cluster.check_watches();
-        progress::check(&mut cluster, &mut rng);
+        if cluster.recover() == Recovery::Complete {
+            cluster.check_watches();
+            progress::check(&mut cluster, &mut rng);
+        }
         cluster.world.checks().outcome
     })
 }
@@ -336,6 +347,11 @@ impl<'r> Cluster<'r> {
 
     /// Heals all faults, and checks that the cluster works again and that all members have the same state.
     pub(crate) fn calm(&mut self) {
+        assert_eq!(self.recover(), Recovery::Complete, "{}", self.summary());
+    }
+
+    /// Like [`Self::calm`], for runs in which a member can crash during its own removal.
+    pub(crate) fn recover(&mut self) -> Recovery {
         self.world.network.heal();
         self.world.network.faults = FaultRates::default();
         self.world.narrow.clear();
@@ -352,8 +368,12 @@ impl<'r> Cluster<'r> {
         let began = self.world.now();
         self.run_until(limit, "the repaired cluster does not work", |cluster| {
             cluster.start_one();
-            cluster.is_well(began)
+            cluster.is_well(began) || cluster.has_lost_quorum()
         });
+        if !self.is_well(began) {
+            println!("a removed member took the quorum with it");
+            return Recovery::QuorumLost;
+        }
         for host in &self.hosts {
             // Cancel any scheduled crash.
             host.disk.crash_after(u64::MAX / 2);
@@ -365,6 +385,20 @@ impl<'r> Cluster<'r> {
                 self.world.checks().state(host.id, up.member.applied(), sum);
             }
         }
+        Recovery::Complete
+    }
+
+    /// Returns whether a member has left unnoticed, and no remaining member can win an election without it.
+    fn has_lost_quorum(&self) -> bool {
+        let remains = |id: &&u64| self.hosts[**id as usize - 1].leaves_at == u64::MAX;
+        let can_win = |up: &Running| {
+            let voters = &up.member.node().conf_state().voters;
+            voters.contains(&up.member.state.member_id)
+                && voters.iter().filter(remains).count() > voters.len() / 2
+        };
+        self.hosts.iter().any(|host| host.left_unnoticed)
+            && self.hosts.iter().all(|host| host.up.is_some() == (host.leaves_at == u64::MAX))
+            && !self.running().any(can_win)
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = &Running> {
@@ -432,6 +466,8 @@ impl<'r> Cluster<'r> {
                     goes_on = true;
                 }
                 goes_on |= self.watches[place].receive(usize::MAX, &mut self.world.checks());
+                // The stream may have been closed before it delivered its queued events.
+                goes_on |= self.watches[place].server().is_none();
             }
             for host in self.hosts.iter_mut().filter(|host| members.contains_key(&host.id)) {
                 let up = host.up.as_mut().expect("all members run");

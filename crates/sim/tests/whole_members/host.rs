@@ -13,6 +13,7 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use etched_cluster::member::Member as ClusterMember;
+use etched_datadir::error::StartError;
 use etched_member::cluster::publish;
 use etched_member::leases;
 use etched_member::network_thread;
@@ -30,6 +31,7 @@ use etched_wal::disk::Disk as _;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
+use crate::cluster::has_left;
 use crate::links::{Call, Link, Outbox};
 use crate::snapshots::{self, Body};
 use crate::state;
@@ -84,8 +86,11 @@ pub(crate) struct Host {
     pub(crate) up: Option<Running>,
     pub(crate) lives: u64,
     pub(crate) sleeps_until: u64,
-    /// The step at which the member stops permanently, which is set once another member has applied its removal.
+    /// The step at which the member stops permanently. It is set once another member has applied the removal, or when
+    /// the member finds the removal in its own database at startup.
     pub(crate) leaves_at: u64,
+    /// Whether the member stopped permanently before any voter that it could reach had applied its removal.
+    pub(crate) left_unnoticed: bool,
     /// The step of the machine's last crash, if it is still refusing connections.
     pub(crate) refuses_from: u64,
 }
@@ -97,7 +102,7 @@ pub(crate) struct Running {
     tasks_woken: Arc<Woken>,
     pub(crate) member: Member,
     /// The number of times that this machine has started a member, including this run.
-    life: u64,
+    pub(crate) life: u64,
     /// For each thread in [`THREADS`]: the disk that the thread is waiting for, and when the wait began.
     waits: [Option<(Wait, Duration)>; THREADS.len()],
     pub(crate) outbox: Outbox,
@@ -141,6 +146,7 @@ impl Host {
             lives: 0,
             sleeps_until: 0,
             leaves_at: u64::MAX,
+            left_unnoticed: false,
             refuses_from: NEVER,
         }
     }
@@ -158,6 +164,12 @@ impl Host {
         self.lives += 1;
         match self.open(received, world) {
             Ok(up) => self.up = Some(up),
+            Err(error) if error.to_string() == StartError::Removed.to_string() => {
+                let id = self.id;
+                assert!(world.checks().removed.contains(&id), "it was never removed: member {id}");
+                self.left_unnoticed = self.leaves_at == u64::MAX;
+                self.leaves_at = world.step;
+            }
             Err(error) => self.failed("it does not start", &error, world),
         }
     }
@@ -349,8 +361,15 @@ impl Running {
             journal.entries.last().is_some_and(|(last, ..)| last.index.is_multiple_of(8));
         let mut checks = world.checks();
         checks.applied(id, journal, world.now());
-        if self.member.node().is_leader() {
-            checks.leads(id, self.life, self.member.node().term());
+        let node = self.member.node();
+        if node.is_leader() {
+            checks.elected(id, node.term());
+            if node.committed_in_term() {
+                checks.acts_as_leader(id, self.life, node.term());
+            }
+        }
+        if has_left(self, id) {
+            checks.removed.insert(id);
         }
         if is_eighth && checks.compares_states && !self.member.node().is_installing() {
             checks.state(id, self.member.applied(), state::sum(&self.member)?);

@@ -122,6 +122,9 @@ impl Running {
     fn send(&self, message: Message, world: &mut World) {
         let to = message.to();
         let mut rng = world.rng(message.from());
+        if matches!(message.r#type(), MessageType::MsgApp | MessageType::MsgHeartbeat) {
+            world.checks().acts_as_leader(message.from(), self.life, message.term());
+        }
         if world.is_narrow(message.from(), to) && message.encoded_len() > NARROW_BYTES {
             return;
         }

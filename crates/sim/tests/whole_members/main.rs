@@ -27,6 +27,7 @@ mod plan;
 mod progress;
 mod repair;
 mod requests;
+mod seeds;
 mod shrink;
 mod snapshots;
 mod state;
@@ -34,13 +35,21 @@ mod sum;
 mod watches;
 mod world;
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use checks::Outcome;
 
 /// The number of seeds in every test run.
 const FIXED_SEEDS: u64 = 25;
+/// Additional seeds for cases that are too rare for the first seeds to reach.
+const REGRESSION_SEEDS: &[u64] = &[
+    // A sole voter with a learner crashes before its vote is on disk, and wins the same term again.
+    1_798_889_603_332_853_969,
+    // A removed leader crashes before the only other voter learns of the removal.
+    1_798_889_603_332_854_561,
+    // Enabling authentication closes a stream with queued events, which its client notices only at the end.
+    1_798_892_262_785_020_566,
+];
 
 /// Runs a seed. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
 fn run(seed: u64) -> Outcome {
@@ -57,63 +66,18 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Returns the seeds from 1 to `fixed`, unless `ETCHED_SEED`, `ETCHED_SIM_SECONDS` or `ETCHED_SIM_SEEDS` selects
-/// different seeds. The test below documents these variables.
-fn seeds(fixed: u64) -> impl Iterator<Item = u64> {
-    let began = Instant::now();
-    let seconds = number("ETCHED_SIM_SECONDS");
-    let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let seeds = match (number("ETCHED_SEED"), seconds) {
-        (Some(seed), _) => seed..=seed,
-        (None, Some(_)) => now.as_nanos() as u64..=u64::MAX,
-        (None, None) => 1..=number("ETCHED_SIM_SEEDS").unwrap_or(fixed),
-    };
-    seeds.take_while(move |_| seconds.is_none_or(|most| began.elapsed().as_secs() < most))
-}
-
-/// Runs the fixed seeds by default. `ETCHED_SIM_SECONDS` runs new seeds for that long, `ETCHED_SIM_SEEDS` runs the
-/// seeds from 1 to its value, and `ETCHED_SEED` runs a single seed.
+/// Runs the fixed seeds by default. [`seeds`] lists the variables that select others.
 #[test]
 fn simulated_members_stay_equal_whatever_breaks() {
-    if let Some(seed) = number("ETCHED_SEED") {
-        println!("{:?}", run(seed));
-        return;
-    }
-    let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let seconds = number("ETCHED_SIM_SECONDS");
-    let seeds = number("ETCHED_SIM_SEEDS");
-    let (first, most) = match seconds {
-        Some(_) => (now.as_nanos() as u64, u64::MAX),
-        None => (1, seeds.unwrap_or(FIXED_SEEDS)),
-    };
-    let time = Duration::from_secs(seconds.unwrap_or_default());
     let began = Instant::now();
-    let next = AtomicU64::new(0);
-    let work = || {
-        let mut all = Outcome::default();
-        while most < u64::MAX || began.elapsed() < time {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= most {
-                break;
-            }
-            all.add(&run(first + seed));
-        }
-        all
-    };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    let mut count = 0;
     let mut all = Outcome::default();
-    std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        for worker in workers {
-            all.add(&worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
-        }
+    seeds::run_in_parallel(seeds::selected(FIXED_SEEDS, REGRESSION_SEEDS), run, |outcome| {
+        count += 1;
+        all.add(&outcome);
     });
-    let seeds = next.into_inner().min(most);
-    println!(
-        "{seeds} seeds from {first} on, in {:?} on {threads} threads: {all:?}",
-        began.elapsed()
-    );
-    if seeds >= FIXED_SEEDS {
+    println!("{count} seeds in {:?}: {all:?}", began.elapsed());
+    if count >= FIXED_SEEDS {
         check_enough_happens(&all);
     }
 }

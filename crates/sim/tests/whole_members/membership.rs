@@ -8,19 +8,24 @@ use etched_consensus::{ConfChange, ConfChangeKind, FlowLimits};
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
 
-use crate::cluster::{Cluster, has_left, is_voter, with_clock};
+use crate::cluster::{Cluster, Recovery, has_left, is_voter, with_clock};
 use crate::host::cluster_member;
 use crate::plan::{Action, Kind};
 use crate::world::{HEARTBEAT_STEPS, World};
 
 /// The number of seeds in every test run.
 const FIXED_SEEDS: u64 = 60;
+/// Additional seeds for cases that are too rare for the first seeds to reach.
+const REGRESSION_SEEDS: &[u64] = &[
+    // A member is restarted after its own removal has reached its database.
+    1_798_891_797_376_636_111,
+];
 /// The number of steps during which faults occur.
 const STEPS: u64 = 150;
 
 #[test]
 fn simulated_clusters_outlast_the_loss_of_members() {
-    for seed in crate::seeds(FIXED_SEEDS) {
+    for seed in crate::seeds::selected(FIXED_SEEDS, REGRESSION_SEEDS) {
         println!("ETCHED_SEED={seed}");
         with_clock(|runtime| {
             let mut rng = Rng::new(seed);
@@ -38,10 +43,11 @@ fn simulated_clusters_outlast_the_loss_of_members() {
                 );
                 cluster.start_new_host();
             }
-            settle(&mut cluster);
+            assert_eq!(settle(&mut cluster), Recovery::Complete);
             remove_voters(&mut cluster, &mut rng);
-            settle(&mut cluster);
-            force_one(&mut cluster, &mut rng);
+            if settle(&mut cluster) == Recovery::Complete {
+                force_one(&mut cluster, &mut rng);
+            }
         });
     }
 }
@@ -77,13 +83,15 @@ pub(crate) fn put(cluster: &mut Cluster<'_>) {
 }
 
 /// Repairs all faults, and waits until no earlier request can change the cluster any more.
-fn settle(cluster: &mut Cluster<'_>) {
-    cluster.calm();
+fn settle(cluster: &mut Cluster<'_>) -> Recovery {
+    if cluster.recover() == Recovery::QuorumLost {
+        return Recovery::QuorumLost;
+    }
     let until = cluster.world.now() + cluster.world.config.request_timeout();
     while cluster.world.now() < until {
         cluster.step();
     }
-    cluster.calm();
+    cluster.recover()
 }
 
 /// Makes random members request the removal of voters from their own view of the cluster. That view may be outdated,

@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::shrink;
+use crate::{seeds, shrink};
 
 /// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
 /// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
@@ -149,19 +149,16 @@ fn simulated_clients_get_what_is_promised() {
     }
     let began = Instant::now();
     let mut all = Outcome::new();
-    // Without a variable that chooses seeds, `seeds(0)` is empty.
-    let mut chosen = crate::seeds(0).peekable();
-    let fixed = if chosen.peek().is_none() { &FIXED_SEEDS[..] } else { &[] };
-    for seed in chosen.chain(fixed.iter().copied()) {
-        for (name, count) in run(seed).into_iter().filter(|(name, _)| name != "trace") {
+    seeds::run_in_parallel(seeds::selected(0, &FIXED_SEEDS), run, |outcome| {
+        for (name, count) in outcome.into_iter().filter(|(name, _)| name != "trace") {
             *all.entry(name).or_default() += count;
         }
-    }
+    });
     println!("in {:?}: {all:?}", began.elapsed());
     // A split vote excuses a late leader, so a fault that makes them common must fail here.
     let count = |name| all.get(name).copied().unwrap_or_default();
     assert!(count("split votes") <= 8 + count("elections") / 8, "too many split votes: {all:?}");
-    if !fixed.is_empty() {
+    if seeds::are_fixed() {
         check_enough_happens(&all);
     }
 }
@@ -191,7 +188,7 @@ fn check_enough_happens(all: &Outcome) {
 #[cfg(target_os = "linux")]
 #[test]
 fn one_seed_gives_one_run_of_the_whole_server() {
-    for seed in crate::seeds(1) {
+    for seed in seeds::selected(1, &[]) {
         assert_eq!(run(seed), run(seed), "ETCHED_SEED={seed}");
     }
 }

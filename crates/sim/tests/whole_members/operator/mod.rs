@@ -20,6 +20,13 @@ use site::Site;
 /// The number of seeds in every test run. Each procedure is the first procedure of two seeds: one with `AutoJoin` and
 /// one without.
 const FIXED_SEEDS: u64 = 2 * PROCEDURES.len() as u64;
+/// Additional seeds for cases that are too rare for the first seeds to reach.
+const REGRESSION_SEEDS: &[u64] = &[
+    // One of five members is restored. The first peer that the last three ask has joined, but has no log yet.
+    1_798_891_905_233_522_402,
+    // A member whose flags name no peer is removed and wiped.
+    1_798_892_272_932_221_943,
+];
 
 fn run(seed: u64) {
     let script = async {
@@ -36,7 +43,7 @@ fn run(seed: u64) {
 
 #[test]
 fn simulated_operators_lose_nothing() {
-    for seed in crate::seeds(FIXED_SEEDS) {
+    for seed in crate::seeds::selected(FIXED_SEEDS, REGRESSION_SEEDS) {
         assert!(std::thread::spawn(move || run(seed)).join().is_ok(), "ETCHED_SEED={seed} fails");
     }
 }

@@ -268,7 +268,10 @@ async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
     site.remove(at, through).await;
     site.stop(&[at]).await;
     site.machines[at].disk = SimDisk::new();
-    site.start(at);
+    // If its flags name no peer, the member cannot tell this start from that of a new single-member cluster.
+    if site.machines[at].config.initial_cluster.len() > 1 {
+        site.start(at);
+    }
     sleep(WHILE).await;
     assert_eq!(id_at(&*site.member(through).await, at), None, "a removed member has returned");
     site.add(at, through).await;
