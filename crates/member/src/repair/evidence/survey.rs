@@ -197,7 +197,10 @@ impl ClusterView {
     pub(crate) fn contradicts(&self, other: &LogHistory) -> bool {
         let has_served =
             |member: &Member| Some(member.id) == other.restored && !member.client_urls.is_empty();
+        // A restore gives a member its original id again, even if the old cluster has since replaced that id.
+        let was_replaced = other.restored.is_some_and(|id| self.removals.has_replaced(id));
         self.members.iter().any(has_served)
+            || was_replaced
             || self.history.as_ref().is_some_and(|own| own.contradicts(other))
     }
 }
