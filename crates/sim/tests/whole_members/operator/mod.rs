@@ -11,6 +11,7 @@ mod procedures;
 pub(crate) mod process;
 pub(crate) mod site;
 
+use etched_fuzz::Rng;
 use tokio::task::LocalSet;
 
 use crate::cluster::with_clock;
@@ -26,13 +27,19 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_798_891_905_233_522_402,
     // A member whose flags name no peer is removed and wiped.
     1_798_892_272_932_221_943,
+    // A rolling restore begins with a member that `AutoJoin` has replaced before.
+    1_798_892_758_723_806_279,
 ];
 
 fn run(seed: u64) {
     let script = async {
         let mut site = Site::new(seed).await;
         let first = PROCEDURES[(seed / 2) as usize % PROCEDURES.len()];
-        for procedure in [first, site.rng.pick(&PROCEDURES)] {
+        let second = site.rng.pick(&PROCEDURES);
+        // Some faults need a trace that an earlier procedure has left, such as a replaced id.
+        let mut rng = Rng::new(!seed);
+        let more = (0..rng.pick(&[0, 1, 3])).map(|_| rng.pick(&PROCEDURES));
+        for procedure in [first, second].into_iter().chain(more) {
             println!("ETCHED_SEED={seed}: {procedure:?}");
             perform(&mut site, procedure).await;
             site.expect_right_data().await;

@@ -233,6 +233,22 @@ impl Wires {
         self.listeners.borrow().keys().filter_map(|url| self.member_at(url)).collect()
     }
 
+    /// Describes every listening process, for a failure message.
+    pub(crate) fn summary(&self) -> String {
+        let describe = |(url, listener): (&String, &Listener)| match listener {
+            Listener::Standby(pages) => format!("{url}: {:?}", Bytes::from(pages.status())),
+            Listener::Member(peer) => format!(
+                "{url}: member {:x}, {:?}, leader {:x?}, members {:x?}, {:?}",
+                peer.state.member_id,
+                peer.state.lifecycle.phase(),
+                peer.state.leader(),
+                Vec::from_iter(peer.state.members().iter().map(|member| member.id)),
+                peer.state.history_header()
+            ),
+        };
+        Vec::from_iter(self.listeners.borrow().iter().map(describe)).join("\n")
+    }
+
     /// Opens a member's missing streams, with the same checks as the real transport.
     pub(crate) fn dial(&self, from: &Peer) {
         let own = &from.state;

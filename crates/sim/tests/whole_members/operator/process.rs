@@ -174,7 +174,8 @@ impl Process {
             let disk = self.disk.clone();
             let config = self.config.clone();
             match Box::pin(Supervisor::new(&self, disk, config, None, false).run()).await {
-                Exit::Stopped | Exit::Removed => {}
+                Exit::Stopped => {}
+                Exit::Removed => self.say("exits, because it was removed"),
                 Exit::NotStarted(error) => self.say(&error.to_string()),
                 Exit::Failed(_, failure) => assert_ne!(failure.cause, Cause::Other, "{failure}"),
             }

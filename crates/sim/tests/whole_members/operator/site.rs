@@ -161,7 +161,11 @@ impl Site {
             {
                 return done;
             }
-            assert!(clock::since(began) < PATIENCE, "m{at} does not {what}");
+            assert!(
+                clock::since(began) < PATIENCE,
+                "m{at} does not {what}\n{}",
+                self.wires.summary()
+            );
             sleep(Duration::from_millis(300)).await;
         }
     }
