@@ -15,7 +15,7 @@ use etched_fuzz::Rng;
 use tokio::task::LocalSet;
 
 use crate::cluster::with_clock;
-use procedures::{PROCEDURES, perform};
+use procedures::{PROCEDURES, Procedure, perform};
 use site::Site;
 
 /// The number of seeds in every test run. Each procedure is the first procedure of two seeds: one with `AutoJoin` and
@@ -29,17 +29,29 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_798_892_272_932_221_943,
     // A rolling restore begins with a member that `AutoJoin` has replaced before.
     1_798_892_758_723_806_279,
+    // A member diverges soon after a restart of all members, with 150 ms between them.
+    1_798_893_630_138_509_532,
 ];
+
+/// Picks two to five procedures, because some faults need a trace that an earlier one has left, such as a replaced id.
+fn procedures(seed: u64, rng: &mut Rng) -> Vec<Procedure> {
+    let first = PROCEDURES[(seed / 2) as usize % PROCEDURES.len()];
+    let mut chosen = vec![first, rng.pick(&PROCEDURES)];
+    let mut rng = Rng::new(!seed);
+    for _ in 0..rng.pick(&[0, 1, 3]) {
+        let next = rng.pick(&PROCEDURES);
+        // More repetitions could exceed the limit of five automatic replacements a day.
+        if !chosen.contains(&next) {
+            chosen.push(next);
+        }
+    }
+    chosen
+}
 
 fn run(seed: u64) {
     let script = async {
         let mut site = Site::new(seed).await;
-        let first = PROCEDURES[(seed / 2) as usize % PROCEDURES.len()];
-        let second = site.rng.pick(&PROCEDURES);
-        // Some faults need a trace that an earlier procedure has left, such as a replaced id.
-        let mut rng = Rng::new(!seed);
-        let more = (0..rng.pick(&[0, 1, 3])).map(|_| rng.pick(&PROCEDURES));
-        for procedure in [first, second].into_iter().chain(more) {
+        for procedure in procedures(seed, &mut site.rng) {
             println!("ETCHED_SEED={seed}: {procedure:?}");
             perform(&mut site, procedure).await;
             site.expect_right_data().await;

@@ -19,7 +19,7 @@ use super::clients::{has, put};
 use super::site::{Site, id_at, initial};
 use crate::snapshots;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Procedure {
     Restore,
     RestoreOnOneMember,
@@ -348,6 +348,8 @@ async fn damage_stores(site: &mut Site, order: &[usize]) {
 
 /// Corrupts one member's in-memory state, so that the member applies an entry differently from its peers.
 async fn diverge(site: &mut Site, order: &[usize]) {
+    // Members tolerate different leases until their leases have matched once, which can take seconds after a restart.
+    sleep(WHILE).await;
     let victim = site.member(order[0]).await;
     let id = 1 + site.rng.below_u64(1 << 40) as i64;
     let before = victim.repair.past_repairs.len();
