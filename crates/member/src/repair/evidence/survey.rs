@@ -115,6 +115,10 @@ impl Survey {
 
     /// Returns whether member `own` was replaced automatically, and the cluster still expects a member at `urls`.
     pub(crate) fn has_replaced(&self, own: Caller, urls: &[String], history: &LogHistory) -> bool {
+        // A restore gives a member its original id again. The peers that replaced this id may not be restored yet.
+        if history.restored.is_some() {
+            return false;
+        }
         self.with_same_history(own, history).any(|view| {
             view.removals.has_replaced(own.member_id)
                 && (find_by_urls(&view.members, urls).is_some()
@@ -197,10 +201,7 @@ impl ClusterView {
     pub(crate) fn contradicts(&self, other: &LogHistory) -> bool {
         let has_served =
             |member: &Member| Some(member.id) == other.restored && !member.client_urls.is_empty();
-        // A restore gives a member its original id again, even if the old cluster has since replaced that id.
-        let was_replaced = other.restored.is_some_and(|id| self.removals.has_replaced(id));
         self.members.iter().any(has_served)
-            || was_replaced
             || self.history.as_ref().is_some_and(|own| own.contradicts(other))
     }
 }
