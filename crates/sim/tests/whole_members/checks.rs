@@ -104,8 +104,8 @@ pub(crate) struct Checks {
     leaders: BTreeMap<u64, u64>,
     /// The process that acted as the leader of each term: how many times its machine had started a member.
     leader_lives: BTreeMap<u64, u64>,
-    /// The members that have applied their own removal.
-    pub(crate) removed: BTreeSet<u64>,
+    /// The members that have applied their own removal, and whether each was the leader at that time.
+    pub(crate) removed: BTreeMap<u64, bool>,
     hashes: BTreeMap<(i64, i64), u32>,
     /// The events of each revision.
     history: BTreeMap<i64, Vec<Event>>,
@@ -153,6 +153,12 @@ impl Checks {
     pub(crate) fn elected(&mut self, id: u64, term: u64) {
         let first = *self.leaders.entry(term).or_insert(id);
         assert_eq!(first, id, "a term has two leaders: {term}");
+    }
+
+    /// Records that member `id` has applied its own removal, in `term` or earlier.
+    pub(crate) fn left(&mut self, id: u64, term: u64) {
+        let has_led = self.leaders.get(&term) == Some(&id);
+        self.removed.entry(id).or_insert(has_led);
     }
 
     /// Checks that only one process sends or commits entries as the leader of `term`. A sole voter that crashes before

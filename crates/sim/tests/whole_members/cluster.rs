@@ -36,7 +36,7 @@ pub(crate) const HANGS: Duration = Duration::from_hours(1);
 #[must_use]
 pub(crate) enum Recovery {
     Complete,
-    /// A member crashed after it had stored its own removal, and the other voters need its vote to learn of that
+    /// A leader crashed after it had stored its own removal, and the other voters need its vote to learn of that
     /// removal. As in etcd, the member refuses to start and the cluster stays without a leader. See decision 0074.
     QuorumLost,
 }
@@ -368,7 +368,8 @@ impl<'r> Cluster<'r> {
         let began = self.world.now();
         self.run_until(limit, "the repaired cluster does not work", |cluster| {
             cluster.start_one();
-            cluster.is_well(began) || cluster.has_lost_quorum()
+            let has_waited = cluster.world.now() > began + limit / 2;
+            cluster.is_well(began) || has_waited && cluster.has_lost_quorum()
         });
         if !self.is_well(began) {
             println!("a removed member took the quorum with it");
@@ -388,17 +389,16 @@ impl<'r> Cluster<'r> {
         Recovery::Complete
     }
 
-    /// Returns whether a member has left unnoticed, and no remaining member can win an election without it.
+    /// Returns whether every running voter still counts a leader that left unnoticed, and has no quorum without it.
     fn has_lost_quorum(&self) -> bool {
-        let remains = |id: &&u64| self.hosts[**id as usize - 1].leaves_at == u64::MAX;
-        let can_win = |up: &Running| {
+        let host = |id: &u64| &self.hosts[*id as usize - 1];
+        let is_stranded = |up: &Running| {
             let voters = &up.member.node().conf_state().voters;
-            voters.contains(&up.member.state.member_id)
-                && voters.iter().filter(remains).count() > voters.len() / 2
+            let remaining = voters.iter().filter(|id| host(id).leaves_at == u64::MAX);
+            voters.iter().any(|id| host(id).left_unnoticed) && remaining.count() <= voters.len() / 2
         };
-        self.hosts.iter().any(|host| host.left_unnoticed)
-            && self.hosts.iter().all(|host| host.up.is_some() == (host.leaves_at == u64::MAX))
-            && !self.running().any(can_win)
+        let voters = || self.running().filter(|up| is_voter(up, up.member.state.member_id));
+        voters().next().is_some() && voters().all(is_stranded)
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = &Running> {

@@ -89,7 +89,7 @@ pub(crate) struct Host {
     /// The step at which the member stops permanently. It is set once another member has applied the removal, or when
     /// the member finds the removal in its own database at startup.
     pub(crate) leaves_at: u64,
-    /// Whether the member stopped permanently before any voter that it could reach had applied its removal.
+    /// Whether the member was removed as the leader, and stopped before any reachable voter had applied the removal.
     pub(crate) left_unnoticed: bool,
     /// The step of the machine's last crash, if it is still refusing connections.
     pub(crate) refuses_from: u64,
@@ -165,9 +165,9 @@ impl Host {
         match self.open(received, world) {
             Ok(up) => self.up = Some(up),
             Err(error) if error.to_string() == StartError::Removed.to_string() => {
-                let id = self.id;
-                assert!(world.checks().removed.contains(&id), "it was never removed: member {id}");
-                self.left_unnoticed = self.leaves_at == u64::MAX;
+                let has_led = world.checks().removed.get(&self.id).copied();
+                let has_led = has_led.expect("a member that was never removed refuses to start");
+                self.left_unnoticed = has_led && self.leaves_at == u64::MAX;
                 self.leaves_at = world.step;
             }
             Err(error) => self.failed("it does not start", &error, world),
@@ -369,7 +369,7 @@ impl Running {
             }
         }
         if has_left(self, id) {
-            checks.removed.insert(id);
+            checks.left(id, node.term());
         }
         if is_eighth && checks.compares_states && !self.member.node().is_installing() {
             checks.state(id, self.member.applied(), state::sum(&self.member)?);
