@@ -121,8 +121,11 @@ async fn round(
     }
     let response = forward::renew_at_leader(member, ids, deadline).await?;
     if response.supports_batches || ids.len() > 1 {
+        // This member may have been elected while it waited. It would then never get a response that corrects the
+        // record.
+        let remote_leader = member.leader().filter(|leader| leader.get() != member.member_id);
         member.leases.renewals.lock().unbatched_leader =
-            member.leader().filter(|_| !response.supports_batches);
+            remote_leader.filter(|_| !response.supports_batches);
     }
     Ok(response.renewed)
 }

@@ -49,6 +49,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_798_889_603_332_854_561,
     // Enabling authentication closes a stream with queued events, which its client notices only at the end.
     1_798_892_262_785_020_566,
+    // A member is elected while it waits for a renewal from a leader that does not support batches.
+    1_798_895_947_493_740_129,
 ];
 
 /// Runs a seed. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
