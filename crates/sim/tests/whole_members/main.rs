@@ -51,6 +51,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_798_892_262_785_020_566,
     // A member is elected while it waits for a renewal from a leader that does not support batches.
     1_798_895_947_493_740_129,
+    // A hundred leases with checkpoints are renewed through a distant leader whose store is slow.
+    1_798_896_649_265_580_623,
 ];
 
 /// Runs a seed. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.

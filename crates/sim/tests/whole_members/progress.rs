@@ -231,7 +231,14 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
             put_large(cluster);
         }
         Fault::SlowLeaderLog => delays.log = Duration::from_millis(1300),
-        Fault::SlowLeaderStore => (delays.store_write, delays.store_read) = (slow, slow),
+        Fault::SlowLeaderStore => {
+            (delays.store_write, delays.store_read) = (slow, slow);
+            // Without batches, each renewal of a lease with a checkpoint occupies a request until the leader has applied
+            // an entry, and the other leases wait. Real leases with checkpoints last for minutes, but these do not.
+            let has_checkpoints =
+                cluster.world.config.lease_checkpoint_interval.as_secs() < KEPT_TTL as u64;
+            cluster.world.renews_singly &= !has_checkpoints;
+        }
         Fault::HangingLeaderLog => delays.log = HANGS,
         Fault::HangingLeaderFlusher => delays.store_write = HANGS,
         Fault::HangingLeaderStore => (delays.store_write, delays.store_read) = (HANGS, HANGS),
