@@ -31,6 +31,8 @@ const REGRESSION_SEEDS: &[u64] = &[
     1_798_892_758_723_806_279,
     // A member diverges soon after a restart of all members, with 150 ms between them.
     1_798_893_630_138_509_532,
+    // The same snapshot is restored twice with the same token.
+    1_798_897_998_901_909_200,
 ];
 
 /// Picks two to five procedures, because some faults need a trace that an earlier one has left, such as a replaced id.

@@ -144,11 +144,11 @@ fn restored(site: &Site, at: usize, snapshot: &[u8]) -> SimDisk {
     disk
 }
 
-/// Replaces the volumes, either in a rolling restart or after stopping all members. In the second case, the last member
-/// is started once with its old data before its volume is replaced.
-async fn replace_volumes(site: &mut Site, volumes: &[SimDisk]) {
+/// Replaces the volumes, either in a rolling restart, if `may_roll` allows that, or after stopping all members. In the
+/// second case, the last member is started once with its old data before its volume is replaced.
+async fn replace_volumes(site: &mut Site, volumes: &[SimDisk], may_roll: bool) {
     let order = site.shuffled();
-    let stops_all = site.rng.chance(40);
+    let stops_all = site.rng.chance(40) || !may_roll;
     if stops_all {
         site.stop(&order).await;
     }
@@ -175,14 +175,17 @@ async fn expect_to_stay_apart(site: &mut Site, at: usize) {
 /// restored cluster did.
 async fn restore(site: &mut Site) {
     let (snapshot, kept) = save(site).await;
-    for _ in 0..2 {
+    for is_repeated in [false, true] {
         make_mistake(site, &kept).await;
-        let token = site.machines[0].config.initial_cluster_token.clone()
-            + site.rng.pick(&["", "", "", "+"]);
+        let suffix = site.rng.pick(&["", "", "", "+"]);
+        let token = site.machines[0].config.initial_cluster_token.clone() + suffix;
         configure_new(site, &token);
         let volumes: Vec<_> =
             (0..site.machines.len()).map(|at| restored(site, at, &snapshot)).collect();
-        replace_volumes(site, &volumes).await;
+        // RESTORE.md asks for a new token here. With the old one, the two clusters look the same until the second has
+        // applied a request, so an old member that is still running can undo the restore.
+        let looks_the_same = is_repeated && suffix.is_empty();
+        replace_volumes(site, &volumes, !looks_the_same).await;
         site.expect_right_data().await;
     }
 }
@@ -218,7 +221,7 @@ async fn roll_back(site: &mut Site) {
         copy(&site.machines[at].disk, &volumes[at], Path::new("/data"));
     }
     make_mistake(site, &kept).await;
-    replace_volumes(site, &volumes).await;
+    replace_volumes(site, &volumes, true).await;
 }
 
 /// A member that has lost WAL entries must not vote, even after its damaged database has been replaced.
