@@ -109,7 +109,8 @@ struct Writer {
 
 impl Writer {
     fn run(&mut self, shared: &Shared) {
-        let (mut state, mut batch) = (shared.state.lock(), String::new());
+        let mut state = shared.state.lock();
+        let mut batch = String::new();
         loop {
             if state.counts.dropped == state.reported {
                 let is_empty = |state: &mut State| {

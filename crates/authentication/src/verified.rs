@@ -111,7 +111,8 @@ impl CacheState {
 async fn sweep(state: Arc<Mutex<CacheState>>) {
     loop {
         tokio::time::sleep(TTL / 10).await;
-        let (mut state, now) = (state.lock(), Instant::now());
+        let mut state = state.lock();
+        let now = Instant::now();
         state.expires_at.retain(|_, expires_at| now < *expires_at);
         if state.expires_at.is_empty() {
             state.has_sweeper = false;

@@ -307,7 +307,9 @@ impl Target {
             self.storage = None;
             let dir = &self.unfinished.member;
             RealDisk.remove_dir(dir).map_err(restore::io("remove", dir))?;
-            let (ours, theirs, revision) = (ours.hash, theirs.hash, theirs.revision);
+            let revision = theirs.revision;
+            let ours = ours.hash;
+            let theirs = theirs.hash;
             return Err(CopyError::Differs { revision, theirs, ours });
         }
         let members = restore::initial_members(&self.plan);

@@ -422,7 +422,8 @@ mod tests {
     #[test]
     fn a_run_changes_only_the_rows_that_it_has_measured() {
         let table = measured(HEADLINE, "CPU per write at 2,000/s", [300.0, 1000.0]);
-        let (page, filled) = (page(), fill(&page(), &table).unwrap());
+        let page = page();
+        let filled = fill(&page, &table).unwrap();
         let new: Vec<_> =
             filled.lines().filter(|line| !page.lines().any(|old| old == *line)).collect();
         assert_eq!(new, ["words", "| 2,000 writes per second | 300 / 1,000 = 0.30 |  |  |  |"]);

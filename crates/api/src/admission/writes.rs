@@ -243,7 +243,9 @@ impl ProposalQueue {
     /// # Errors
     /// Fails if the write has waited for the request timeout, and no write has completed in that time.
     pub(crate) fn deadline(&self, origin: &mut CallContext) -> Result<Instant, Error> {
-        let (since, queue, now) = (origin.begin_waiting(), self.semaphore.0.lock(), Instant::now());
+        let since = origin.begin_waiting();
+        let queue = self.semaphore.0.lock();
+        let now = Instant::now();
         let is_idle = queue.used(origin.caller).total == 0;
         let progress = if is_idle { now } else { queue.policy.last_outcome };
         let stuck_since = queue.policy.busy_since.unwrap_or(progress);

@@ -37,8 +37,8 @@ fn unary_error(status: &Status) -> Vec<u8> {
 pub(super) fn stream_error(status: &Status) -> Vec<u8> {
     let grpc = status.code() as i32;
     let http = http_code(status.code());
-    let (http, reason) =
-        (http.as_u16(), http.canonical_reason().unwrap_or("Client Closed Request"));
+    let reason = http.canonical_reason().unwrap_or("Client Closed Request");
+    let http = http.as_u16();
     let older = format!(r#","grpc_code":{grpc},"http_code":{http},"http_status":"{reason}"}}"#);
     [open_object(status, Escape::Html), older.into_bytes()].concat()
 }

@@ -47,7 +47,8 @@ pub(super) struct PendingReads {
 
 impl PendingReads {
     pub(super) fn new(retry_after: Duration) -> Self {
-        let (new, covered) = (Vec::new(), Vec::new());
+        let new = Vec::new();
+        let covered = Vec::new();
         Self { new, covered, retry_after, retry_at: None, is_leaderless: false }
     }
 

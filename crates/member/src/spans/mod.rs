@@ -361,7 +361,8 @@ impl Spans {
     /// Adds a child span to the current operation for each completed stage, given as name, start and end.
     fn add_children(&self, parts: impl IntoIterator<Item = (&'static str, Instant, Instant)>) {
         let parent = parent_context(self.operation.as_ref().unwrap_or(&self.call));
-        let (now, wall_clock) = (Instant::now(), SystemTime::now());
+        let now = Instant::now();
+        let wall_clock = SystemTime::now();
         let at = |moment: Instant| wall_clock - now.saturating_duration_since(moment);
         for (name, began, ended) in parts {
             let builder = SpanBuilder::from_name(name).with_start_time(at(began));

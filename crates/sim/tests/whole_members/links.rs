@@ -101,7 +101,8 @@ impl Running {
     /// Passes this member's outgoing messages to the network. Returns the member's outgoing HTTP requests and
     /// responses.
     pub(crate) fn send_all(&mut self, world: &mut World) -> Result<Vec<Call>, Failed> {
-        let (sent, mut calls) = (std::mem::take(&mut *self.outbox.0.lock()), Vec::new());
+        let sent = std::mem::take(&mut *self.outbox.0.lock());
+        let mut calls = Vec::new();
         for sent in sent {
             match sent {
                 Sent::Message(message) => self.send(message, world),

@@ -140,7 +140,8 @@ fn a_renewal_for_clients_must_keep_its_intermediate_ca_but_not_its_root() {
     let directory = CertificateDirectory::new();
     let server = directory.server();
     let ca = &directory.server_ca;
-    let (middle, old) = (ca.signs(authority("middle")), ca.signs(expired(authority("middle"))));
+    let middle = ca.signs(authority("middle"));
+    let old = ca.signs(expired(authority("middle")));
     for (issuer, rest, is_refused) in [
         (&middle, &*middle.pem, false),
         (&middle, "", true),

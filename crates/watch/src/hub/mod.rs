@@ -230,7 +230,8 @@ impl Hub {
 
     /// Whether a synced watcher wants `prev_kv` for this key.
     pub fn wants_previous(&self, key: &[u8]) -> bool {
-        let (inner, mut is_wanted) = (self.shared.inner.lock(), false);
+        let inner = self.shared.inner.lock();
+        let mut is_wanted = false;
         inner.synced.visit(key, &mut |id| {
             is_wanted =
                 is_wanted || inner.watchers.get(id).is_some_and(|watcher| watcher.options.prev_kv);

@@ -197,7 +197,8 @@ mod tests {
     fn all_members_of_a_new_cluster_begin_with_the_same_entries() {
         let a = InitialCluster::for_new_cluster(&config("a"));
         let b = InitialCluster::for_new_cluster(&config("b"));
-        let (a, b) = (a.expect("a cluster"), b.expect("a cluster"));
+        let a = a.expect("a cluster");
+        let b = b.expect("a cluster");
         assert_eq!((&a.initial_members, a.cluster_id), (&b.initial_members, b.cluster_id));
         assert_ne!(a.member_id, b.member_id);
         assert!(a.initial_members.is_sorted_by_key(|member| member.id));

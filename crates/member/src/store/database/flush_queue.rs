@@ -363,7 +363,8 @@ impl FlushQueue {
 
     /// Waits for `time`, or until [`Self::stop`] is called.
     pub(crate) fn pause(&self, time: Duration) {
-        let (mut state, until) = (self.state.lock(), clock::now() + time);
+        let mut state = self.state.lock();
+        let until = clock::now() + time;
         while !state.stop && !self.changed.wait_until(&mut state, until).timed_out() {}
     }
 

@@ -125,7 +125,8 @@ impl Upstream {
 
     /// Returns the address of the next endpoint in round-robin order.
     pub(super) fn next_endpoint(&self) -> Option<String> {
-        let (links, round_robin) = (self.links.borrow(), self.next_index());
+        let links = self.links.borrow();
+        let round_robin = self.next_index();
         Some(links.get(round_robin % links.len().max(1))?.address.clone())
     }
 

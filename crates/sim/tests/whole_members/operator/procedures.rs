@@ -79,7 +79,8 @@ pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
 
 /// Takes a snapshot, and returns it with the acknowledged keys that it is certain to contain.
 async fn save(site: &Site) -> (Vec<u8>, Vec<String>) {
-    let (kept, mut bytes) = (site.record.borrow().kept.clone(), Vec::new());
+    let kept = site.record.borrow().kept.clone();
+    let mut bytes = Vec::new();
     let member = site.member(0).await;
     member.commit_now().await.expect("it runs");
     let written = etched_datadir::snapshot::write(&member.store.view(), |part| {
@@ -215,7 +216,8 @@ async fn restore_on_one_member(site: &mut Site, order: &[usize]) {
 /// Rolls back to copies of the volumes. All copies are taken at the same moment, because otherwise a quorum may lack
 /// entries that one copy has applied. The same is true for etcd.
 async fn roll_back(site: &mut Site) {
-    let (kept, mut volumes) = (site.record.borrow().kept.clone(), Vec::new());
+    let kept = site.record.borrow().kept.clone();
+    let mut volumes = Vec::new();
     for at in 0..site.machines.len() {
         volumes.push(SimDisk::new());
         copy(&site.machines[at].disk, &volumes[at], Path::new("/data"));
