@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
 
 	. "etched.local/compat-tests/support/harness"
@@ -69,25 +70,63 @@ func TestRenewalsGoOnWhileAStopWaitsForASlowClient(t *testing.T) {
 }
 
 //test:timed
-func TestALockThatWaitsAtAStoppingMemberGetsItsTurn(t *testing.T) {
+// stopWithWaitingLock sends SIGTERM to the leader while a Lock call waits there, and returns when it has begun to stop.
+func stopWithWaitingLock(t *testing.T, members []*Server, q *lockQueue) (stopping *Server, open *grpc.ClientConn, won <-chan error) {
+	stopping = leader(t, members)
+	won, cancel := q.call(stopping, q.waiter)
+	t.Cleanup(cancel)
+	Eventually(t, "the waiter's key", func() bool { return q.version() == 1 })
+	open = stopping.Dial(t)
+	_, err := pb.NewMaintenanceClient(open).Status(soon(t), &pb.StatusRequest{})
+	require.NoError(t, err)
+	require.NoError(t, syscall.Kill(stopping.Pid(), syscall.SIGTERM))
+	Eventually(t, "the signal", func() bool { return strings.Contains(stopping.Log(), "received signal") })
+	return stopping, open, won
+}
+
+func TestAStoppingMemberServesUntilAWaitingLockGetsItsTurn(t *testing.T) {
+	t.Parallel()
+	for _, kind := range []Kind{Etcd, Etched} {
+		t.Run(string(kind), func(t *testing.T) {
+			t.Parallel()
+			members := StartCluster(t, []Kind{kind, kind, kind}, StableLeader).Members
+			q := newLockQueue(t, without(members, leader(t, members))[0], "lock")
+			stopping, open, won := stopWithWaitingLock(t, members, q)
+			require.Never(t, func() bool {
+				_, err := pb.NewKVClient(open).Put(soon(t), &pb.PutRequest{Key: []byte("key")})
+				return err != nil || len(won) > 0
+			}, 500*time.Millisecond, 10*time.Millisecond, "a write has failed, or the Lock has ended")
+			q.release()
+			require.NoError(t, <-won)
+			stopping.Ended(t)
+			require.EqualValues(t, 1, q.version(), "the winner keeps its key")
+		})
+	}
+}
+
+func TestALockThatArrivesDuringAStopGetsItsTurn(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
 	members := StartCluster(t, threeEtched, StableLeader).Members
-	stopping := leader(t, members)
-	q := newLockQueue(t, without(members, stopping)[0], "lock")
-	won, cancel := q.wait(stopping)
+	other := without(members, leader(t, members))[0]
+	early := newLockQueue(t, other, "early-lock")
+	late := newLockQueue(t, other, "late-lock")
+	stopping, open, wonEarly := stopWithWaitingLock(t, members, early)
+	Eventually(t, "a new leader", func() bool {
+		status, err := pb.NewMaintenanceClient(open).Status(soon(t), &pb.StatusRequest{})
+		require.NoError(t, err)
+		return status.Leader != 0 && status.Leader != status.Header.MemberId
+	})
+	wonLate, cancel := late.wait(stopping)
 	defer cancel()
-	idle := stopping.Dial(t)
-	_, err := pb.NewMaintenanceClient(idle).Status(soon(t), &pb.StatusRequest{})
-	require.NoError(t, err)
 
-	require.NoError(t, syscall.Kill(stopping.Pid(), syscall.SIGTERM))
-	require.True(t, idle.WaitForStateChange(soon(t), connectivity.Ready), "the stop closes idle connections")
-	require.Never(t, func() bool { return len(won) > 0 }, 500*time.Millisecond, 10*time.Millisecond, "the Lock has ended")
-	q.release()
-	require.NoError(t, <-won)
+	early.release()
+	require.NoError(t, <-wonEarly)
+	require.True(t, open.WaitForStateChange(soon(t), connectivity.Ready), "the stop closes idle connections")
+	require.Never(t, func() bool { return len(wonLate) > 0 }, 500*time.Millisecond, 10*time.Millisecond, "the Lock has ended")
+	late.release()
+	require.NoError(t, <-wonLate)
 	stopping.Ended(t)
-	require.EqualValues(t, 1, q.version(), "the winner keeps its key")
 }
 
 func TestAStopFailsNoSingleRenewalOfAGoClient(t *testing.T) {

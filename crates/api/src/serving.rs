@@ -2,7 +2,7 @@
 //! steps. Both the server and the simulation use this module.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etched_member::cluster::publish;
 use etched_member::lifecycle::{Impairment, Phase, StopReason, Transition};
@@ -18,9 +18,11 @@ use crate::state::Frontend;
 /// How long after startup a member waits for a quorum before it accepts clients. Scripts assume that an open port means
 /// a ready server.
 const QUORUM_WAIT: Duration = Duration::from_millis(1500);
-/// How long shutdown waits for pending Lock calls. This is shorter than any request timeout, so the remaining callers
-/// still receive their error.
+/// How long each step of shutdown waits for Lock calls. This is shorter than any request timeout, so the remaining
+/// callers still receive their error.
 const LOCKS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit for both steps together. It equals the time for which a stopping etcd keeps calls open by default.
+const LOCKS_TOTAL_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Attaches each run of the member to this network thread, together with the thread's lease `pulse`. Never returns.
 pub async fn attach_runs<F: Future<Output = ()> + 'static>(
@@ -67,6 +69,11 @@ pub async fn open_when_ready(frontend: &Frontend, is_restart: bool) {
 /// Transfers leadership, signals `stop` to listeners and connections, and ends the watches. The connections drain
 /// afterwards.
 ///
+/// Pending Lock calls delay this, because most locks are held briefly and clients do not retry a failed Lock. The member
+/// keeps serving during that delay, because a client may have no other endpoint. Lock calls that arrive during the delay
+/// get their turn after `stop`, when no more can arrive. Campaign calls cause no delay, because an elected client stays
+/// the leader for a long time.
+///
 /// All waiting happens in `pause`, so a caller without an async runtime can pass a function that blocks.
 pub async fn end_service(
     frontend: &Frontend,
@@ -75,9 +82,27 @@ pub async fn end_service(
 ) {
     let member = &frontend.latest().member;
     transfer_leadership(member, &pause).await;
+    let began = clock::now();
+    let late_locks = || frontend.late_locking.receiver_count();
+    let has_early_locks = || frontend.locking.receiver_count() > late_locks();
+    wait_for_locks(member, has_early_locks, began + LOCKS_TIMEOUT, &pause).await;
     let _ = stop.send(true);
-    wait_for_locks(member, &frontend.locking, &pause).await;
+    let deadline = (clock::now() + LOCKS_TIMEOUT).min(began + LOCKS_TOTAL_TIMEOUT);
+    wait_for_locks(member, || late_locks() > 0, deadline, &pause).await;
     abort_service(frontend, stop);
+}
+
+/// Makes shutdown wait for a Lock call, until the returned value is dropped.
+pub(crate) fn delay_stop(frontend: &Frontend) -> impl Sized + use<> {
+    // The order keeps the difference of the two counts from falling below the number of early calls.
+    let pending = frontend.locking.subscribe();
+    let late =
+        is_stop_requested(&frontend.latest().member).then(|| frontend.late_locking.subscribe());
+    (late, pending)
+}
+
+fn is_stop_requested(member: &MemberState) -> bool {
+    member.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
 }
 
 /// Signals `stop` to listeners and connections, and ends the watches and the calls that wait for a restart.
@@ -108,18 +133,15 @@ async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration
     }
 }
 
-/// Delays shutdown for pending Lock calls, because most locks are held briefly and clients do not retry a failed Lock.
-/// Campaign calls do not delay shutdown, because an elected client stays the leader for a long time. This member
-/// accepts no new calls, so the Unlock must arrive through another member. Waiting therefore helps only while this
-/// member follows a leader that can commit the Unlock.
+/// Waits while Lock calls are pending, but only while this member follows a leader that can commit an Unlock.
 async fn wait_for_locks(
     member: &MemberState,
-    locking: &watch::Sender<()>,
+    is_pending: impl Fn() -> bool,
+    deadline: Instant,
     pause: &impl AsyncFn(Duration),
 ) {
-    let deadline = clock::now() + LOCKS_TIMEOUT;
-    while !locking.is_closed()
-        && member.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
+    while is_pending()
+        && is_stop_requested(member)
         && member.is_following()
         && clock::now() < deadline
     {

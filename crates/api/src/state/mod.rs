@@ -82,6 +82,8 @@ pub struct Shared {
     pub draining: tokio::sync::watch::Sender<()>,
     /// Each Lock call holds a receiver, so that shutdown can wait for these calls.
     pub locking: tokio::sync::watch::Sender<()>,
+    /// Each Lock call that arrived during shutdown also holds a receiver of this channel.
+    pub(super) late_locking: tokio::sync::watch::Sender<()>,
     certificate_expiries: Box<CertificateExpiries>,
 }
 
@@ -172,6 +174,7 @@ impl Shared {
             clients: Clients::default(),
             draining: tokio::sync::watch::Sender::new(()),
             locking: tokio::sync::watch::Sender::new(()),
+            late_locking: tokio::sync::watch::Sender::new(()),
             certificate_expiries,
         }
     }

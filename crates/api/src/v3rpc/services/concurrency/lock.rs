@@ -10,6 +10,7 @@ use tonic::{Request, Status};
 
 use super::client::{Client, delete_txn, lease_or_grant, read_serializable, respond, transact};
 use super::queue::QueuedKey;
+use crate::serving::delay_stop;
 use crate::state::client_closed::has_client_closed;
 use crate::tonic_services::lock_server::Lock;
 use crate::v3rpc::responses::reply::Reply;
@@ -29,7 +30,7 @@ impl Lock for Client {
 }
 
 async fn lock(client: &Client, request: LockRequest) -> Result<LockResponse, Status> {
-    let _delays_stop = client.frontend.locking.subscribe();
+    let _delays_stop = delay_stop(&client.frontend);
     let lease = lease_or_grant(client, request.lease).await?;
     let mut queued = QueuedKey::enqueue(client, &request.name, lease, None).await?;
     let revision = queued.wait(SESSION_EXPIRED).await?.unwrap_or(queued.enqueued_revision);
