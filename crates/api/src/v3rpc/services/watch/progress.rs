@@ -132,6 +132,10 @@ mod tests {
     /// Opens a window at revision 1, and writes another key after each of the `pauses`, given in milliseconds. Returns
     /// the revisions of the notifications.
     async fn notified(watchers: usize, pauses: &[u64]) -> Vec<i64> {
+        notified_with(&ProgressBudget::default(), watchers, pauses).await
+    }
+
+    async fn notified_with(budget: &ProgressBudget, watchers: usize, pauses: &[u64]) -> Vec<i64> {
         let (hub, _) = Hub::new(1, 0);
         let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 1 << 20, group: 0 };
         let stream = hub.open_stream(limits);
@@ -150,8 +154,7 @@ mod tests {
                     .wake_all();
             }
         };
-        let budget = ProgressBudget::default();
-        tokio::join!(run(&stream, &budget, 1), writes);
+        tokio::join!(run(&stream, budget, 1), writes);
         let mut responses = Vec::new();
         let cx = Context::from_waker(Waker::noop());
         let header = ResponseHeader::default();
@@ -172,6 +175,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_last_of_several_close_revisions_is_reported() {
         assert_eq!(notified(1, &[10, 1, 0, 0]).await, [2, 5]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_member_notifies_at_every_tick_of_the_window() {
+        let budget = ProgressBudget::default();
+        let now = Instant::now();
+        // The thousand revisions before the window use up the tokens for immediate notifications.
+        budget.reserve(now, -1000, 1, now + WINDOW);
+        let revisions = notified_with(&budget, 1, &[1; 150]).await;
+        assert_eq!(revisions.len(), 12, "{revisions:?}");
+        assert!(revisions.windows(2).all(|pair| pair[1] - pair[0] <= 11), "{revisions:?}");
     }
 
     #[tokio::test(start_paused = true)]
