@@ -4,6 +4,7 @@ package clusters
 import (
 	"io"
 	"net"
+	"net/http"
 	"strings"
 	"syscall"
 	"testing"
@@ -91,6 +92,11 @@ func TestAStoppingMemberServesUntilAWaitingLockGetsItsTurn(t *testing.T) {
 			t.Parallel()
 			members := StartCluster(t, []Kind{kind, kind, kind}, StableLeader).Members
 			q := newLockQueue(t, without(members, leader(t, members))[0], "lock")
+			// etcd accepts new gRPC calls only for as long as an HTTP request delays its stop.
+			watch, err := http.Post("http://"+leader(t, members).Client+"/v3/watch", "application/json",
+				strings.NewReader(`{"create_request": {"key": "eA=="}}`))
+			require.NoError(t, err)
+			defer watch.Body.Close()
 			stopping, open, won := stopWithWaitingLock(t, members, q)
 			require.Never(t, func() bool {
 				_, err := pb.NewKVClient(open).Put(soon(t), &pb.PutRequest{Key: []byte("key")})
