@@ -22,6 +22,8 @@ const (
 	readsAfterWrite = 50
 	steadyWrites    = 50   // a second
 	busyWrites      = 1000 // a second
+	busiestWrites   = 3000 // a second
+	cachedPods      = 5000
 	// Each resource has this many readers, and each of them reads it twice a second, by GET and by LIST in turn.
 	readersPerResource = 5
 )
@@ -132,14 +134,55 @@ func (b *readsBench) run() {
 	b.beside("steady", paths[:3], func(end time.Time) {
 		atRandom(steadyWrites, end, func() { b.Set(resources[0], "written", fmt.Sprint(rand.Int())) })
 	})
-	// These writes bypass the apiserver, so its CPU time is that of the reads and the notifications alone.
+	b.beside("busy", paths[:5], b.directWrites(busyWrites))
+	b.beside("busy, 20 resources", paths, b.directWrites(busyWrites))
+	if len(b.Members) == 1 {
+		b.beside("3,000 writes", paths[:5], b.directWrites(busiestWrites))
+	}
+	b.conflicts(paths[0])
+	// Nobody reads the new pods, but the cache that holds them gets the notifications for the pod that is read.
+	b.Must(http.StatusCreated, http.MethodPost, "/api/v1/namespaces", named(podNamespace(0)))
+	drive(b.T, cachedPods, 0, func(i int) error {
+		answer, err := b.Apiserver().Ask(b.T.Context(), http.MethodPost, "/api/v1/namespaces/"+podNamespace(0)+"/pods", largePod(i))
+		if err == nil && answer.Code != http.StatusCreated {
+			return fmt.Errorf("pod %d: %d %.300s", i, answer.Code, answer.Body)
+		}
+		return err
+	})
+	b.beside("busy, 5,000 pods", paths[:5], b.directWrites(busyWrites))
+}
+
+// directWrites returns a workload that bypasses the apiserver, whose CPU time is then that of the reads and the
+// notifications alone.
+func (b *readsBench) directWrites(perSecond float64) func(end time.Time) {
 	store := b.StoreClient()
-	b.beside("busy", paths, func(time.Time) {
-		drive(b.T, int(busyWrites*readsFor.Seconds()), busyWrites, func(i int) error {
+	return func(end time.Time) {
+		drive(b.T, int(perSecond*time.Until(end).Seconds()), perSecond, func(i int) error {
 			_, err := store.Put(b.T.Context(), fmt.Sprint("/unwatched/", i%100), "value")
 			return err
 		})
+	}
+}
+
+// conflicts times updates with an outdated version in a busy store. Kubernetes 1.38 waits for its cache after a conflict.
+func (b *readsBench) conflicts(path string) {
+	path += "/" + readName
+	outdated := b.Get(path)
+	changed := b.Get(path)
+	changed["metadata"].(Object)["labels"] = Object{"changed": "yes"}
+	b.Must(http.StatusOK, http.MethodPut, path, changed)
+	end := time.Now().Add(*readsFor / 2)
+	write := b.directWrites(busyWrites)
+	var writer sync.WaitGroup
+	writer.Go(func() { write(end) })
+	defer writer.Wait()
+	var latencies []time.Duration
+	atRandom(10, end, func() {
+		began := time.Now()
+		b.Must(http.StatusConflict, http.MethodPut, path, outdated)
+		latencies = append(latencies, time.Since(began))
 	})
+	b.figures = append(b.figures, figure{"busy: 90th percentile of conflicting updates", quantile(latencies, 0.9)})
 }
 
 // read returns how long a GET of the path takes. It may be called from any goroutine.
