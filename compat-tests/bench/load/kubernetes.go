@@ -20,7 +20,8 @@ type resource struct {
 	bytes  int
 }
 
-var resources = []resource{{"/registry/leases/", 500}, {"/registry/pods/", 4000}, {"/registry/minions/", 12000}}
+// The sizes of a pod that -pod-bytes accepts. A value begins with a time, and is cut from objectText.
+const podBytesMin, podBytesMax = 8, 1 << 19
 
 // One write of so many reads its object first, as an apiserver does when its cache cannot answer.
 const readEvery = 4
@@ -38,9 +39,10 @@ type object struct {
 // apiservers write objects as those of Kubernetes do: each member has one, with a connection for each resource.
 type apiservers struct {
 	*bench
-	objects []object
-	text    []byte
-	began   time.Time
+	resources []resource
+	objects   []object
+	text      []byte
+	began     time.Time
 	// caches has the watch cache of each connection, with -watch-cache.
 	caches []*watchCache
 
@@ -53,11 +55,15 @@ type apiservers struct {
 func runKubernetes(ctx context.Context, b *bench) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	if b.podBytes < podBytesMin || b.podBytes > podBytesMax {
+		return fmt.Errorf("-pod-bytes must be between %d and %d", podBytesMin, podBytesMax)
+	}
+	resources := []resource{{"/registry/leases/", 500}, {"/registry/pods/", b.podBytes}, {"/registry/minions/", 12000}}
 	members := len(b.endpoints)
 	if b.connections != members*len(resources) {
 		return fmt.Errorf("kubernetes wants %d connections for each member", len(resources))
 	}
-	a := &apiservers{bench: b, objects: make([]object, b.keys), text: objectText(b.seed)}
+	a := &apiservers{bench: b, resources: resources, objects: make([]object, b.keys), text: objectText(b.seed)}
 	if err := a.create(ctx); err != nil {
 		return err
 	}
@@ -110,7 +116,7 @@ func (a *apiservers) create(ctx context.Context) error {
 	}
 	return drive(ctx, workload{clients: a.clients, total: a.keys, request: func(ctx context.Context, worker int, n int64, _ time.Time) error {
 		one := &a.objects[n]
-		one.key = fmt.Sprintf("%snamespace-%02d/object-%06d", resources[int(n)%len(resources)].prefix, n%50, n)
+		one.key = fmt.Sprintf("%snamespace-%02d/object-%06d", a.resources[int(n)%len(a.resources)].prefix, n%50, n)
 		if one.revision = revisions[one.key]; one.revision != 0 {
 			return nil
 		}
@@ -121,7 +127,7 @@ func (a *apiservers) create(ctx context.Context) error {
 // connFor is the index of the connection for an object, at the member of this worker.
 func (a *apiservers) connFor(worker, object int) int {
 	members := len(a.endpoints)
-	return object%len(resources)*members + worker%members
+	return object%len(a.resources)*members + worker%members
 }
 
 func (a *apiservers) update(ctx context.Context, worker int, n int64, due time.Time) error {
@@ -177,7 +183,7 @@ func (a *apiservers) readFromCache(ctx context.Context, conn int, one *object) e
 
 // write replaces an object if nobody else has changed it. The value begins with the time when it was due, for watchers.
 func (a *apiservers) write(ctx context.Context, conn *clientv3.Client, number int, due time.Duration) error {
-	one, size := &a.objects[number], resources[number%len(resources)].bytes
+	one, size := &a.objects[number], a.resources[number%len(a.resources)].bytes
 	from := int(a.mixed(one.revision+int64(number)) % uint64(len(a.text)-size))
 	value := string(binary.LittleEndian.AppendUint64(nil, uint64(due))) + string(a.text[from+8:from+size])
 	answer, err := conn.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(one.key), "=", one.revision)).

@@ -67,6 +67,7 @@ type settings struct {
 	members                             string
 	losses, compact, text, watchCache   bool
 	ranges, ttl                         int64
+	podBytes                            int
 	certificates, flood, peer           string
 }
 
@@ -185,6 +186,7 @@ func parse(command string, words []string) (*settings, error) {
 	f.StringVar(&s.peer, "peer", "", "learner: its peer URL; joined: the endpoint of another member")
 	f.BoolVar(&s.text, "text", false, "fill: the values are text, like objects of Kubernetes")
 	f.BoolVar(&s.watchCache, "watch-cache", false, "kubernetes: as in 1.38, watches have no prev_kv, and reads wait for them")
+	f.IntVar(&s.podBytes, "pod-bytes", 4000, "kubernetes: the size of a pod")
 	f.DurationVar(&s.deadline, "deadline", 10*time.Minute, "when all of it is given up")
 	if err := f.Parse(words); err != nil {
 		return nil, err

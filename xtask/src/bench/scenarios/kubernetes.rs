@@ -45,6 +45,27 @@ pub(super) const WATCH_CACHE: Group = Group {
     )],
 };
 
+/// The same load, with pods of the size that Kubernetes' own benchmarks use.
+pub(super) const LARGE_PODS: Group = Group {
+    name: "large-pods",
+    many_clients: false,
+    prepare: |run| prepare_with(run, LARGE_PODS_FLAG),
+    scenarios: &[scenario(
+        "large-pods",
+        "3 members, mutual TLS: the Kubernetes workload with pods of 30 KB",
+        &[
+            target("CPU per write at 100/s", RatioAtMost(0.6)),
+            target("CPU per write at 500/s", RatioAtMost(0.6)),
+            target("p99 at 100/s", RatioAtMost(1.0)),
+            target("p99 at 500/s", RatioAtMost(1.0)),
+            target("peak memory at 100/s", RatioAtMost(1.0)),
+            target("peak memory at 500/s", RatioAtMost(1.0)),
+        ],
+        large_pods,
+    )],
+};
+
+const LARGE_PODS_FLAG: &str = " -pod-bytes=30000";
 const MEMBERS: usize = 3;
 const OBJECTS: u64 = 6000;
 /// Each entry is a request rate (0 means unlimited), its label in figure names, and its duration as a fraction of
@@ -58,14 +79,18 @@ const FULL_RATE_CLIENTS: u64 = 60;
 const QUEUED_CLIENTS: u64 = 600;
 const LEADER_THREADS: [&str; 5] = ["peers", "network", "apply", "flusher", "log"];
 
-/// Creates the objects, and runs an unmeasured warm-up while the servers are still persisting them.
 fn prepare(run: &mut Run) -> Result<(), String> {
+    prepare_with(run, "")
+}
+
+/// Creates the objects, and runs an unmeasured warm-up while the servers are still persisting them.
+fn prepare_with(run: &mut Run, flags: &str) -> Result<(), String> {
     let mut make = Command::new(&run.programs.load);
     make.arg("certificates").arg(run.store.directory());
     tools::run(make)?;
     run.store.use_tls();
     run.store.start_cluster(MEMBERS)?;
-    offer(run, PACED_CLIENTS, 500, 1.0, "").map(drop)
+    offer(run, PACED_CLIENTS, 500, 1.0, flags).map(drop)
 }
 
 fn writes(run: &mut Run) -> Result<(), String> {
@@ -113,6 +138,19 @@ fn cached_reads(run: &mut Run) -> Result<(), String> {
         for (figure, unit, value) in figures {
             run.add(format!("{figure} at {rate}/s"), unit, value);
         }
+    }
+    Ok(())
+}
+
+fn large_pods(run: &mut Run) -> Result<(), String> {
+    let seconds = run.scale.kubernetes_seconds as f64;
+    for rate in [100, 500] {
+        let report = offer(run, PACED_CLIENTS, rate, seconds, LARGE_PODS_FLAG)?;
+        let part = report.last()?;
+        let cpu = part.each(part.server_cpu_seconds);
+        run.add(format!("CPU per write at {rate}/s"), "us", cpu);
+        run.add(format!("p99 at {rate}/s"), "ms", part.p99_milliseconds);
+        run.add(format!("peak memory at {rate}/s"), "MiB", part.memory_peak / MEBIBYTE);
     }
     Ok(())
 }

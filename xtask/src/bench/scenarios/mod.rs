@@ -76,9 +76,10 @@ pub(super) struct Group {
 }
 
 /// All scenarios, in the order they run.
-pub(super) const GROUPS: [Group; 18] = [
+pub(super) const GROUPS: [Group; 19] = [
     kubernetes::GROUP,
     kubernetes::WATCH_CACHE,
+    kubernetes::LARGE_PODS,
     start::GROUP,
     durability::GROUP,
     small::GROUP,
