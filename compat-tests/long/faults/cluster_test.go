@@ -176,6 +176,7 @@ func (c *cluster) must(what string, call func(ctx context.Context) error) {
 func (c *cluster) waitUntilAllServe() {
 	for _, m := range c.members {
 		c.must(m.name+" serves", func(ctx context.Context) error {
+			c.restartEtcdAfterPanic(m)
 			require.True(c.t, m.process.Alive(), "%s has exited:\n%s", m.name, m.log.Tail(5))
 			response, err := m.admin.Get(ctx, pulseKey)
 			if err == nil {
@@ -183,6 +184,15 @@ func (c *cluster) waitUntilAllServe() {
 			}
 			return err
 		})
+	}
+}
+
+// restartEtcdAfterPanic does what an init system would do. etcd 3.7.5 can panic if a user renews a lease at a member that
+// is installing a snapshot.
+func (c *cluster) restartEtcdAfterPanic(m *member) {
+	if c.variant.kind == harness.Etcd && !m.process.Alive() && strings.Contains(m.log.Tail(40), "panic: runtime error") {
+		c.t.Logf("etcd's %s has panicked:\n%s", m.name, m.log.Tail(40))
+		m.start()
 	}
 }
 
