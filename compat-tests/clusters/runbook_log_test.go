@@ -85,6 +85,15 @@ func TestRunbooksFindAnExceededQuotaInTheLog(t *testing.T) {
 	}, "message exceeded backend quota", "serving /health false due to an alarm")
 }
 
+func TestRunbooksFindAnUnreachablePeerInTheLog(t *testing.T) {
+	compareLogs(t, func(kind Kind) (*Server, func()) {
+		members := StartCluster(t, []Kind{kind, kind, kind}).Members
+		lead(t, members, members[0])
+		members[2].Kill()
+		return members[0], func() {}
+	}, "failed to reach the peer URL")
+}
+
 //test:long
 func TestRunbooksFindALostQuorumInTheLog(t *testing.T) {
 	compareLogs(t, func(kind Kind) (*Server, func()) {

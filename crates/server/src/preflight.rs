@@ -210,7 +210,12 @@ async fn ask_peer(client: PeerClient, member: Member, wait: Duration) -> Peer {
             {
                 continue;
             }
-            Err(error) => tracing::warn!(address = url, %error, "failed to reach the peer URL"),
+            Err(error) => tracing::warn!(
+                address = url,
+                "remote-member-id" = format!("{:x}", member.id),
+                %error,
+                "failed to reach the peer URL"
+            ),
         }
         peer = Peer::Unknown;
     }

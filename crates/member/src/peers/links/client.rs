@@ -193,7 +193,8 @@ impl PeerClient {
                 Ok(peer_response) => return Some(peer_response),
                 Err(_) if !self.warns => {}
                 Err(error) => {
-                    tracing::warn!(address = url, error = %error, "failed to reach the peer URL");
+                    let id = self.recipient.as_ref().map(|it| format!("{:x}", it.member_id));
+                    tracing::warn!(address = url, "remote-member-id" = id, error = %error, "failed to reach the peer URL");
                 }
             }
         }
