@@ -2,6 +2,7 @@ package clusters
 
 import (
 	"crypto/rand"
+	"crypto/x509"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -61,6 +62,52 @@ func TestStatusPassesEachStepOfARollingRestartOfFiveLeaders(t *testing.T) {
 	})
 }
 
+func TestStatusReportsTheFourthRestartOfOneMember(t *testing.T) {
+	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+		members := StartCluster(t, []Kind{Etched, Etched, kind}).Members
+		status := statusThrough(t, members[0])
+		for range 4 {
+			status.settles()
+			if kind == Etcd {
+				members[2].Kill()
+			} else {
+				members[2].Stop(t)
+			}
+			members[2].Restart(t)
+		}
+		status.blocks("restarts-repeated m2")
+	})
+}
+
+//test:long
+func TestStatusPassesEachStepOfRepeatedRollingRestarts(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, []Kind{Etched, Etched, Etcd}).Members
+	for range 4 {
+		for _, s := range members {
+			s.Stop(t)
+			s.Restart(t)
+			require.NotContains(t, statusThrough(t, s).settles().output, "-repeated")
+		}
+		slices.Reverse(members)
+	}
+}
+
+func TestStatusDoesNotCallAPowerFailureACrashLoopAfterLeaderChanges(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, StableLeader).Members
+	killAll(members...)
+	RestartAll(t, members)
+	status := statusThrough(t, members[0])
+	status.settles()
+	for _, s := range members {
+		lead(t, members, s)
+	}
+	require.NotContains(t, status.settles().output, "crashes-repeated")
+}
+
 func TestStatusDoesNotCountRequestedLeaderChanges(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
@@ -110,6 +157,75 @@ func TestStatusReportsForceNewClusterOnlyWhileThereAreOtherMembers(t *testing.T)
 	first.Stop(t)
 	first.Restart(t)
 	status.settles()
+}
+
+func TestStatusTellsAMistakenForceNewClusterFromARecovery(t *testing.T) {
+	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {
+		members := StartCluster(t, []Kind{Etched, kind, kind}).Members
+		status := statusThrough(t, members[0])
+		members[0].Stop(t)
+		members[0].RestartWith(t, "--force-new-cluster")
+		status.blocks("members-forced-out m0")
+		members[0].Stop(t)
+		members[0].Restart(t)
+		status.settles()
+
+		members = StartCluster(t, []Kind{Etched, kind, kind}).Members
+		killAll(members...)
+		members[0].RestartWith(t, "--force-new-cluster")
+		statusThrough(t, members[0]).settles()
+	})
+}
+
+func TestStatusReportsAMissingDataFileUntilItReturns(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	s := Start(t, Etched)
+	status := statusThrough(t, s)
+	_, err := client(t, s).Defragment(t.Context(), s.URL())
+	require.NoError(t, err)
+	require.NotContains(t, status.run().output, "file-gone")
+	for _, name := range []string{"snap/db", "wal/0000000000000000-0000000000000000.wal"} {
+		file := filepath.Join(s.DataDir, "member", name)
+		require.NoError(t, os.Rename(file, file+".moved"))
+		status.blocks("file-gone")
+		Within(t, time.Minute, "the path in the log", func() bool {
+			return slices.ContainsFunc(s.Lines("a data file is gone"), func(line LogLine) bool { return line["path"] == file })
+		})
+		require.NoError(t, os.Rename(file+".moved", file))
+		status.settles()
+	}
+}
+
+func TestASnapshotSavesTheDataOfAMemberWhoseFilesWereDeleted(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	s := Start(t, Etched)
+	put(t, client(t, s), "k", "v")
+	for _, name := range []string{"snap/db", "wal/0000000000000000-0000000000000000.wal"} {
+		require.NoError(t, os.Remove(filepath.Join(s.DataDir, "member", name)))
+	}
+	require.Contains(t, statusThrough(t, s).blocks("file-gone").Advice, "snapshot save")
+	snapshot := filepath.Join(t.TempDir(), "snapshot.db")
+	runTool(t, "etcdctl", "snapshot", "save", snapshot, "--endpoints="+s.Client)
+	s.Kill()
+	require.NoError(t, os.RemoveAll(s.DataDir))
+	runTool(t, "etchedutl", "snapshot", "restore", snapshot, "--data-dir="+s.DataDir)
+	s.Restart(t)
+	response, err := client(t, s).Get(t.Context(), "k")
+	require.NoError(t, err)
+	require.EqualValues(t, 1, response.Count)
+}
+
+func TestStatusPassesWithAnExpiredCertificateThatNoURLUses(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	pair := NewAuthority(t).SignChanged(t, func(c *x509.Certificate) {
+		c.NotBefore = time.Now().Add(-2 * time.Hour)
+		c.NotAfter = time.Now().Add(-time.Hour)
+	})
+	s := Start(t, Etched, "--peer-cert-file="+pair.CertFile, "--peer-key-file="+pair.KeyFile)
+	require.Contains(t, statusThrough(t, s).settles().output, "no advertised peer URL uses TLS")
 }
 
 func TestStatusReportsAMissingDirectoryUntilItReturns(t *testing.T) {

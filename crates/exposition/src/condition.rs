@@ -89,6 +89,7 @@ conditions! {
     DiskHangs = "disk-hangs", Critical, BLOCKS, "STATUS.md#critical-findings";
     ClientCertificate = "client-certificate", Critical, BLOCKS, "TROUBLESHOOTING.md#tls-errors";
     DirectoryGone = "directory-gone", Critical, BLOCKS, "TROUBLESHOOTING.md#error-messages";
+    FileGone = "file-gone", Critical, BLOCKS, "TROUBLESHOOTING.md#a-data-file-was-deleted";
     VersionTooOld = "version-too-old", Critical, BLOCKS, "TROUBLESHOOTING.md#a-member-is-older-than-the-cluster";
 
     PeerCertificate = "peer-certificate", Warning, BLOCKS, "TROUBLESHOOTING.md#tls-errors";
@@ -120,8 +121,10 @@ conditions! {
     TokenRefused = "token-refused", Warning, BLOCKS, "TROUBLESHOOTING.md#a-token-is-refused";
     TokenKeysUnusable = "token-keys-unusable", Warning, BLOCKS, "TROUBLESHOOTING.md#a-token-is-refused";
     CrashesRepeated = "crashes-repeated", Warning, BLOCKS, "TROUBLESHOOTING.md#members-crash";
+    RestartsRepeated = "restarts-repeated", Warning, BLOCKS, "TROUBLESHOOTING.md#a-member-keeps-restarting";
     LeaderUnstable = "leader-unstable", Warning, PASSES, "TROUBLESHOOTING.md#there-is-no-leader";
     ForceNewCluster = "force-new-cluster", Warning, BLOCKS, "TROUBLESHOOTING.md#a-member-still-has-force-new-cluster";
+    MembersForcedOut = "members-forced-out", Warning, BLOCKS, "TROUBLESHOOTING.md#force-new-cluster-removed-running-members";
     WalCannotGrow = "wal-cannot-grow", Warning, BLOCKS, "STATUS.md#warnings";
     MemoryLow = "memory-low", Warning, PASSES, "LIMITS.md#memory-budgets";
     UnknownCondition = "unknown-condition", Warning, PASSES, "STATUS.md#warnings";

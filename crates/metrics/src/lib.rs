@@ -6,9 +6,11 @@
 #![allow(missing_docs, reason = "an internal crate: what a name says needs no line")]
 
 pub mod events;
+pub mod forced_start;
 pub mod log_times;
 mod make;
 mod operation;
+pub mod peer_starts;
 pub mod peers;
 pub mod received;
 pub mod recent;
@@ -217,6 +219,8 @@ metrics! {
 
     // Health and configuration
     pub events: events::RecentEvents = events::RecentEvents::default();
+    pub peer_starts: peer_starts::PeerStarts = peer_starts::PeerStarts::default();
+    pub forced_start: forced_start::ForcedStart = forced_start::ForcedStart::default();
     /// Whether the process has `--force-new-cluster`. A restart within the process clears that flag in the settings.
     pub has_force_flag: AtomicBool = AtomicBool::default();
     /// Whether the key index needs too much of the memory limit.

@@ -15,6 +15,8 @@ fn a_condition_that_a_member_exports_is_reported_even_if_it_is_unknown() {
     for (id, severity, wanted, is_settled) in [
         ("directory-gone", "critical", "directory-gone m3", false),
         ("force-new-cluster", "warning", "force-new-cluster m3", false),
+        ("file-gone", "critical", "file-gone m3", false),
+        ("members-forced-out", "warning", "members-forced-out m3", false),
         ("token-keys-unusable", "warning", "token-keys-unusable m3", false),
         ("wal-cannot-grow", "warning", "wal-cannot-grow m3", false),
         ("memory-low", "warning", "memory-low m3", true),
@@ -34,15 +36,18 @@ fn a_condition_that_a_member_exports_is_reported_even_if_it_is_unknown() {
 #[test]
 fn repeated_crashes_are_a_warning_that_expires_but_a_power_failure_is_none() {
     for (counts, leaders, age, wanted) in [
-        ([0, 0, 3], 1, 239, "crashes-repeated m3"),
-        ([2, 1, 0], 1, 5, "crashes-repeated m1"),
-        ([1, 1, 1], 3, 5, "crashes-repeated m1"),
-        ([1, 1, 1], 1, 5, ""),
-        ([0, 0, 2], 3, 5, ""),
-        ([0, 0, 3], 1, 240, ""),
+        ([0, 0, 3], [1, 1, 1], 239, "crashes-repeated m3"),
+        ([2, 1, 0], [1, 1, 1], 5, "crashes-repeated m1"),
+        ([1, 1, 1], [3, 2, 1], 5, "crashes-repeated m1"),
+        ([1, 1, 1], [1, 1, 1], 5, ""),
+        ([1, 1, 1], [3, 3, 3], 5, ""),
+        ([1, 1, 1], [3, 3, 1], 5, ""),
+        ([0, 0, 2], [3, 2, 1], 5, ""),
+        ([0, 0, 3], [1, 1, 1], 240, ""),
     ] {
         let probes = [1, 2, 3].map(|id: u8| {
             let count = counts[usize::from(id) - 1];
+            let leaders = leaders[usize::from(id) - 1];
             let metrics = format!(
                 "etched_recent_crashes {count}\netched_last_crash_age_seconds {age}\n\
                  etcd_server_leader_changes_seen_total {leaders}"
@@ -52,6 +57,32 @@ fn repeated_crashes_are_a_warning_that_expires_but_a_power_failure_is_none() {
         let report = report("m", probes);
         assert_eq!((&*found(&report), report.is_settled), (wanted, wanted.is_empty()));
         assert_eq!(notes(&report) == ["crashes-repeated"], age == 240);
+    }
+}
+
+#[test]
+fn four_restarts_are_a_warning_that_expires_but_restarts_within_a_process_are_none() {
+    for (ages, uptime, crashes, wanted) in [
+        (&[5, 60, 120, 180][..], 9, 0, "restarts-repeated m3"),
+        (&[0, 0, 1, 1], 2, 0, "restarts-repeated m3"),
+        (&[5, 60, 120], 9, 0, ""),
+        (&[5, 20, 40, 60, 180], 70, 0, ""),
+        (&[5, 60, 120, 180], 9, 4, "crashes-repeated m3"),
+        (&[295, 400, 500, 600], 300, 0, ""),
+    ] {
+        let seen =
+            ages.iter().map(|age| format!("etched_peer_restart_age_seconds{{peer=\"3\"}} {age}"));
+        let first = serving(1, &seen.collect::<Vec<_>>().join("\n"));
+        let start = Timestamp::now().as_second() - uptime;
+        let own = format!("etched_recent_crashes {crashes}\nprocess_start_time_seconds {start}");
+        let mut cluster = Cluster::new(
+            Some(&list("m", &[1, 2, 3])),
+            vec![first, serving(2, ""), serving(3, &own)],
+        );
+        cluster.now = start + uptime;
+        let report = diagnose(&cluster);
+        assert_eq!((&*found(&report), report.is_settled), (wanted, wanted.is_empty()), "{ages:?}");
+        assert_eq!(notes(&report) == ["restarts-repeated"], uptime == 300);
     }
 }
 
@@ -82,11 +113,24 @@ fn only_a_member_that_reports_no_delays_needs_frequent_calls() {
 }
 
 #[test]
-fn a_certificate_stops_a_rolling_restart_only_once_it_has_expired() {
-    for (left, is_settled) in [(3600, true), (-1, false)] {
+fn a_certificate_stops_a_rolling_restart_only_if_it_has_expired_and_is_in_use() {
+    for (port, left, secure_url, is_settled) in [
+        ("peer", 3600, "peer", true),
+        ("peer", -1, "peer", false),
+        ("peer", -1, "client", true),
+        ("client", -1, "client", false),
+        ("client", -1, "peer", true),
+    ] {
         let time = Timestamp::now().as_second() + left;
-        let metric = format!("etched_certificate_expiry_timestamp_seconds{{port=\"peer\"}} {time}");
-        let report = with_third(serving(3, &metric));
+        let metric =
+            format!("etched_certificate_expiry_timestamp_seconds{{port=\"{port}\"}} {time}");
+        let mut list = list("m", &[1, 2, 3]);
+        match secure_url {
+            "peer" => list.members[0].peer_ur_ls.push("https://m1:3".to_owned()),
+            _ => list.members[2].client_ur_ls.push("https://m3:3".to_owned()),
+        }
+        let probes = vec![serving(1, ""), serving(2, ""), serving(3, &metric)];
+        let report = diagnose(&Cluster::new(Some(&list), probes));
         assert_eq!((&*found(&report), report.is_settled), ("certificate-expires m3", is_settled));
     }
 }

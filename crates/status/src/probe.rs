@@ -20,6 +20,11 @@ pub(crate) const READ_PAUSE: Duration = Duration::from_millis(170);
 /// Selects all samples of a metric.
 pub(crate) const ALL: (&str, &str) = ("", "");
 
+/// Whether the URL requires TLS.
+pub(crate) fn is_secure(url: &str) -> bool {
+    url.starts_with("https:") || url.starts_with("unixs:")
+}
+
 /// The reason why an endpoint does not respond.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failure {
@@ -131,7 +136,7 @@ impl Probe {
     }
 
     pub(crate) fn is_secure(&self) -> bool {
-        self.url.starts_with("https:") || self.url.starts_with("unixs:")
+        is_secure(&self.url)
     }
 
     /// Returns the reason why a member that responds has returned no status.

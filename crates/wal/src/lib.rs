@@ -22,6 +22,7 @@ pub mod disk;
 mod background;
 mod create;
 mod error;
+mod needed;
 mod open;
 mod options;
 mod record;
@@ -38,6 +39,7 @@ mod fuzz_tests;
 
 pub use create::remove;
 pub use error::{Damage, Error};
+pub use needed::NeededSegments;
 pub use open::{
     make_durable, read, read_until_damage, valid_snapshots, valid_snapshots_until_damage,
 };

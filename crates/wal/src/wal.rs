@@ -19,6 +19,7 @@ use etched_failpoints::{Failpoint, hit};
 use crate::background::{NextSegment, SegmentRemover};
 use crate::create::{self, ReservedSegment};
 use crate::disk::{Disk, DiskFile, RealDisk};
+use crate::needed::NeededSegments;
 use crate::open::{self, OpenedLog};
 use crate::options::Options;
 use crate::record::Encoder;
@@ -67,6 +68,7 @@ pub struct Wal<D: Disk = RealDisk> {
     removal: SegmentRemover,
     /// The argument of the last call to [`Self::release_to`].
     released: u64,
+    needed: NeededSegments,
     poisoned: bool,
 }
 
@@ -115,9 +117,11 @@ impl<D: Disk> Wal<D> {
             next: NextSegment::Missing,
             removal: SegmentRemover::default(),
             released: 0,
+            needed: NeededSegments::default(),
             poisoned: false,
         };
         wal.encoder.buf.clear();
+        wal.update_needed();
         wal.start_reserving_next();
         Ok(wal)
     }
@@ -158,10 +162,12 @@ impl<D: Disk> Wal<D> {
             next: NextSegment::Missing,
             removal: SegmentRemover::default(),
             released: 0,
+            needed: NeededSegments::default(),
             poisoned: false,
         };
         // etcd may have left this file. If it cannot be removed, that costs only disk space.
         let _ = wal.disk.remove(&dir.join(ETCD_NEXT_NAME));
+        wal.update_needed();
         wal.start_reserving_next();
         Ok((wal, contents))
     }
@@ -215,6 +221,7 @@ impl<D: Disk> Wal<D> {
         self.poison_on_error(Self::write_and_sync)?;
         assert!(self.is_synced(), "only durable marks allow the removal of segments");
         self.marks.push(mark.index);
+        self.update_needed();
         Ok(())
     }
 
@@ -348,6 +355,12 @@ impl<D: Disk> Wal<D> {
     #[must_use]
     pub fn metadata(&self) -> &Bytes {
         &self.metadata
+    }
+
+    /// Returns a handle that lists the segments needed to open this log, now and after later writes.
+    #[must_use]
+    pub fn needed_segments(&self) -> NeededSegments {
+        self.needed.clone()
     }
 
     fn append_entries(&mut self, entries: &[Entry]) {
@@ -503,7 +516,15 @@ impl<D: Disk> Wal<D> {
         self.appended_bytes += self.end;
         self.encoder.buf.clear();
         self.segments.push_back(Segment { name, path, file: Some(next) });
+        self.update_needed();
         Ok(())
+    }
+
+    fn update_needed(&self) {
+        let mark = self.marks.iter().copied().max().unwrap_or(0);
+        let first = self.segments.iter().rposition(|segment| segment.name.index <= mark);
+        let needed = self.segments.range(first.unwrap_or(0)..);
+        self.needed.set(needed.map(|segment| segment.path.clone()).collect());
     }
 
     fn start_reserving_next(&mut self) {

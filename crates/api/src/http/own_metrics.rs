@@ -51,6 +51,7 @@ pub(super) fn render(text: &mut String, api: &Api) {
     Family::new(text, "etched_quota_used_bytes", "gauge", help)
         .sample("", api.member.store.live_bytes());
     api.member.metrics.events.render(text, clock::now(), SystemTime::now());
+    api.member.metrics.peer_starts.render(text, clock::now());
     conditions(text, api);
     certificates(text, api);
     clients(text, api);
@@ -73,10 +74,14 @@ fn conditions(text: &mut String, api: &Api) {
     let member = &api.member;
     let metrics = &member.metrics;
     let is_forced = member.config.force_new_cluster || metrics.has_force_flag.load(Relaxed);
+    let is_alone = member.members().len() < 2;
+    let has_removed_quorum = metrics.forced_start.has_removed_quorum(member.member_id);
     let states = [
         (Condition::AuthDisabled, root_user::is_unprotected(member)),
         (Condition::DirectoryGone, member.store.lacks_directory()),
-        (Condition::ForceNewCluster, is_forced && member.members().len() > 1),
+        (Condition::FileGone, member.store.lacks_file()),
+        (Condition::ForceNewCluster, is_forced && !is_alone),
+        (Condition::MembersForcedOut, has_removed_quorum && is_alone),
         (Condition::MemoryLow, metrics.is_memory_low.load(Relaxed)),
         (Condition::TokenKeysUnusable, member.auth.has_unusable_key_files()),
         (Condition::WalCannotGrow, metrics.is_wal_blocked.load(Relaxed)),

@@ -281,6 +281,9 @@ impl Apply {
         let is_replayed = entry.index <= self.member.raft.replayed;
         let is_logged = waiter.is_some()
             || (revoked != 0 && !is_replayed && is_proposer(self.member.member_id, id));
+        if let Request::ClusterMemberAttrSet(publication) = &request {
+            self.observe_start(publication.member_id, id, started);
+        }
         let before = self.applier.revision();
         let ApplyResult { response, notice } =
             self.applier.apply(entry.index, &caller, request, now, waiter.is_some())?;
@@ -327,6 +330,17 @@ impl Apply {
             self.responses.add(waiter, Outcome { result: response, revision });
         }
         Ok(started + took)
+    }
+
+    /// Records that a peer has started, before its publication is applied. Until this member is published itself, it
+    /// applies entries of unknown age.
+    fn observe_start(&self, peer: u64, request_id: u64, now: Instant) {
+        let member = &self.member;
+        if peer != member.member_id && member.lifecycle.is_published() {
+            let is_restart =
+                member.cluster().members.get(&peer).is_some_and(|it| !it.client_urls.is_empty());
+            member.metrics.peer_starts.observe(peer, request_id, is_restart, now);
+        }
     }
 
     /// Called after each entry.

@@ -147,7 +147,13 @@ impl Raft for TransportEvents {
     }
 
     fn is_id_removed(&self, id: u64) -> bool {
-        self.member.upgrade().is_some_and(|member| member.cluster.read().removed.contains(&id))
+        let Some(member) = self.member.upgrade() else { return false };
+        let is_removed = member.cluster.read().removed.contains(&id);
+        if is_removed {
+            // The transport asks only about the sender of a request.
+            member.metrics.forced_start.observe_running(id);
+        }
+        is_removed
     }
 
     fn history(&self) -> Option<String> {

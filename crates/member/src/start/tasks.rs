@@ -83,7 +83,7 @@ async fn run_jobs(member: &Arc<MemberState>) {
         upkeep::check::run(store, raft, metrics, threads).await;
     };
     tokio::join!(
-        async { raft.fail(upkeep::directories::run(rounds, &store.pins, threads).await) },
+        async { raft.fail(upkeep::directories::run(rounds, store, threads).await) },
         upkeep,
         read_file,
         auto_compaction::run(config.auto_compaction, reader, proposer),

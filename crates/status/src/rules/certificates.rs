@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::facts::{Facts, names};
 use crate::cluster::Member;
-use crate::probe::Probe;
+use crate::probe::{Probe, is_secure};
 use crate::report::Severity::{Critical, Note, Warning};
 use crate::report::{Condition, Finding};
 use crate::text::{date, printable};
@@ -104,21 +104,42 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
             !shown.is_near() && shown.time < now + NOTICE && expiry - now > (shown.time - now) / 2
         }),
     };
+    let is_used = uses_tls(facts, member, &port);
     let severity = match kind {
-        "" if expiry < now => Critical,
-        "" if is_short_lived => Note,
+        "" if expiry < now && is_used => Critical,
+        "" if expiry >= now && is_short_lived => Note,
         _ => Warning,
     };
     let verb = if expiry < now { "has expired" } else { "expires" };
     let command = if kind == "ca" { "etchedutl cluster change-ca --help" } else { RENEW };
+    let evidence = match is_used {
+        true => format!(
+            "It is in use at the {port} port of {}. New connections fail after that time.",
+            member.name()
+        ),
+        false => format!(
+            "It is configured for the {port} port of {}, but no advertised {port} URL uses TLS.",
+            member.name()
+        ),
+    };
     Finding::new(Condition::CertificateExpires, format!("{subject} {verb} on {}.", date(expiry)))
         .severity(severity)
         .at(member)
-        .evidence(format!(
-            "It is in use at the {port} port of {}. New connections fail after that time.",
-            member.name()
-        ))
+        .evidence(evidence)
         .advise("Renew it with the tool that issued it, and install the new file.", command)
+}
+
+/// Whether a URL makes the member use its certificate for `port`, or the URLs are unknown. A member also presents its
+/// peer certificate at the URLs of the other members.
+fn uses_tls(facts: &Facts<'_>, member: &Member, port: &str) -> bool {
+    let is_secure = |url: &String| is_secure(url);
+    !facts.cluster.is_listed
+        || match port {
+            "peer" => {
+                facts.cluster.members.iter().flat_map(|it| &it.listed.peer_ur_ls).any(is_secure)
+            }
+            _ => member.probe.is_secure() || member.listed.client_ur_ls.iter().any(is_secure),
+        }
 }
 
 /// Reports a member whose certificate is older than those of other members. The finding is a warning only if most

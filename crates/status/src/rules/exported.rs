@@ -52,6 +52,18 @@ const fn describe(condition: Condition) -> Option<[&'static str; 3]> {
             "Its data or WAL directory was deleted, moved, replaced or hidden by a mount.",
             "Put the directory back within 30 seconds, and do not stop any other member. The member's log has the path.",
         ],
+        Condition::FileGone => [
+            "has lost a data file, and cannot start again with its data",
+            "Its database, or a WAL segment that it needs, was deleted or moved while the member had it open.",
+            "Do not stop any member yet. First run etcdctl snapshot save at this member. If the file was moved, move it \
+             back. Otherwise replace the member, or restore the snapshot if it is the only one. Its log has the path.",
+        ],
+        Condition::MembersForcedOut => [
+            "has removed running members from its cluster",
+            "It was started with --force-new-cluster. Enough of the removed voters have contacted it since to form a quorum with it.",
+            "Keep their data directories, which may have writes that this member lacks. Remove the flag \
+             (ETCD_FORCE_NEW_CLUSTER) from its settings, restart it directly, and then add the others as new members.",
+        ],
         Condition::ForceNewCluster => [
             "will remove all other members when it restarts",
             "It was started with --force-new-cluster, and the cluster has other members.",

@@ -1,4 +1,6 @@
-//! Rules about the last few minutes: crashes and leader changes. A cluster can look healthy between two such events.
+//! Rules about the last few minutes: crashes, restarts and leader changes. A cluster can look healthy between two such events.
+
+use std::collections::BTreeSet;
 
 use super::facts::{Facts, names, sentences};
 use crate::cluster::Member;
@@ -13,13 +15,18 @@ const RECENT_SECONDS: u64 = 300;
 const STABLE_SECONDS: u64 = 240;
 const CRASHES: &str = "etched_recent_crashes";
 const CRASHES_MIN: f64 = 3.0;
+/// An operator who tries out settings may well restart a member three times.
+const RESTARTS_MIN: usize = 4;
+/// The most by which an uptime can be too high, because the start time and the current time are whole seconds.
+const UPTIME_ERROR_SECONDS: u64 = 2;
 /// Matches the alert in etcd's mixin.
 const LEADER_CHANGES_MIN: usize = 4;
 /// Counts the first leader after a start too.
 const LEADERS_SEEN: &str = "etcd_server_leader_changes_seen_total";
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
-    crashes(facts).into_iter().chain(leader_changes(facts)).collect()
+    let restarts = facts.cluster.responding().filter_map(|member| restarts(facts, member));
+    crashes(facts).into_iter().chain(restarts).chain(leader_changes(facts)).collect()
 }
 
 /// Adds up the crashes of all members, because a request that kills the leader kills a different member each time.
@@ -29,10 +36,11 @@ fn crashes(facts: &Facts<'_>) -> Option<Finding> {
         |member: &Member| member.probe.value("etched_last_crash_age_seconds").unwrap_or(0.0) as u64;
     let crashed: Vec<_> = facts.cluster.responding().filter(|it| count(it) > 0.0).collect();
     let total: f64 = crashed.iter().map(|it| count(it)).sum();
-    // A power failure crashes each member once, and the members then keep their first leader.
-    let is_repeated = crashed
-        .iter()
-        .any(|it| count(it) > 1.0 || it.probe.value(LEADERS_SEEN) >= Some(CRASHES_MIN));
+    // A power failure crashes each member once, and all of them then see the same leaders. If the leaders crash in
+    // turn, each has seen one leader fewer than its predecessor.
+    let leaders_seen = crashed.iter().filter_map(|it| Some(it.probe.value(LEADERS_SEEN)? as u64));
+    let is_repeated = crashed.iter().any(|it| count(it) > 1.0)
+        || leaders_seen.collect::<BTreeSet<_>>().len() >= CRASHES_MIN as usize;
     let latest = *crashed.iter().min_by_key(|it| age(it))?;
     let evidence = crashed.iter().map(|it| {
         format!(
@@ -55,13 +63,47 @@ fn crashes(facts: &Facts<'_>) -> Option<Finding> {
     })
 }
 
-/// Lists the members that may be in a crash loop, but do not count crashes. Their peers' counts of lost connections are
-/// no substitute, because one graceful restart can add several.
+/// Reports a member that its peers have seen start again and again, unless its own crash count explains that.
+fn restarts(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
+    let uptime = facts.cluster.uptime(member)?;
+    let count = |witness: &Member| {
+        let samples = witness.scrape().into_iter().flat_map(|scrape| &scrape.samples);
+        let ages: Vec<_> = samples
+            .filter(|it| {
+                it.name == "etched_peer_restart_age_seconds" && it.id("peer") == Some(member.id())
+            })
+            .map(|it| it.value as u64)
+            .collect();
+        // etched also publishes itself after a restart within its process, so the current process counts only once.
+        let earlier = ages.iter().filter(|age| age.saturating_add(UPTIME_ERROR_SECONDS) >= uptime);
+        ages.len().min(earlier.count() + 1)
+    };
+    let witness = facts.cluster.witnesses(member.id()).max_by_key(|it| count(it))?;
+    let count = count(witness);
+    let is_explained = member.probe.value(CRASHES) >= Some(CRASHES_MIN);
+    (count >= RESTARTS_MIN && !is_explained).then(|| {
+        Finding::for_member(Condition::RestartsRepeated, member, &format!("has restarted {count} times within an hour"))
+            .severity(if uptime < STABLE_SECONDS { Warning } else { Note })
+            .evidence(format!("{} has seen it rejoin that often. Its uptime is {}.", witness.name(), duration(uptime)))
+            .advise(
+                "Unless you restarted it yourself, read the end of each run's log, and look for a failed liveness probe \
+                 or the OOM killer. The warning ends 4 minutes after the last restart.",
+                facts.log_command(Some(member)),
+            )
+    })
+}
+
+/// Lists the members that may be in a crash loop, but neither count crashes nor have an older peer that counts restarts.
+/// Counts of lost connections are no substitute, because one graceful restart can add several.
 pub(super) fn unseen_crashes(facts: &Facts<'_>) -> Option<Unseen> {
     let cluster = facts.cluster;
     let is_young = |it: &&Member| cluster.uptime(it).is_some_and(|uptime| uptime < STABLE_SECONDS);
     let members = cluster.responding().filter(|it| it.probe.value(CRASHES).is_none());
-    let members: Vec<_> = members.filter(is_young).collect();
+    let is_witnessed = |member: &Member| {
+        let mut witnesses = cluster.witnesses(member.id());
+        witnesses.any(|it| it.probe.value(CRASHES).is_some() && !is_young(&it))
+    };
+    let members: Vec<_> = members.filter(|it| is_young(it) && !is_witnessed(it)).collect();
     let text = format!(
         "Recent crashes of {}: the uptime is under 4 minutes, and this server does not report crashes.",
         names(&members)

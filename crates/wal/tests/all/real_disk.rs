@@ -483,3 +483,31 @@ fn a_removed_file_is_shortened_only_if_nobody_else_can_read_it() {
     drop(reader);
     assert_eq!(mebibytes_left(), 4);
 }
+
+#[test]
+fn a_deleted_segment_is_reported_exactly_if_the_log_needs_it() {
+    for (checkpoint, deleted, is_needed) in
+        [(1, 0, true), (1, 1, true), (20, 0, false), (20, 1, true), (40, 1, false), (40, 2, true)]
+    {
+        let (_temp, dir, mut wal) = new_log();
+        let needed = wal.needed_segments();
+        three_segments(&mut wal);
+        wal.save_snapshot(&mark(checkpoint)).unwrap();
+        assert_eq!(needed.find_missing(), None);
+        let segment = names(&dir).into_iter().filter(|name| name != "0.tmp").nth(deleted).unwrap();
+        std::fs::remove_file(dir.join(&segment)).unwrap();
+        assert_eq!(needed.find_missing(), is_needed.then(|| dir.join(segment)));
+        wal.close().unwrap();
+        assert_eq!(open(&dir, &mark(checkpoint)).is_err(), is_needed, "{checkpoint} {deleted}");
+    }
+}
+
+#[test]
+fn segments_that_the_log_removes_itself_are_not_reported_as_missing() {
+    let (_temp, _dir, mut wal) = new_log();
+    three_segments(&mut wal);
+    wal.save_snapshot(&mark(40)).unwrap();
+    assert_eq!(wal.release_to(40).unwrap().len(), 2);
+    wal.finish_removal().unwrap();
+    assert_eq!(wal.needed_segments().find_missing(), None);
+}

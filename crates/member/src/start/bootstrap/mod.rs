@@ -176,9 +176,10 @@ pub fn boot<D: Disk>(
     let files = RepairFiles::new(disk.clone(), &config);
     let saved =
         log.reconcile_peers_file(files.peers(), found.applied, store.reader().current_revision());
-    if config.force_new_cluster {
-        log.force_new(&config, cluster.clone())?;
-    }
+    let former_voters = match config.force_new_cluster {
+        true => log.force_new(&config, cluster.clone())?,
+        false => Vec::new(),
+    };
     refuse_removed(&log, &cluster)?;
     let first_rows = users.init_revision();
     for attachment in attachments {
@@ -212,6 +213,7 @@ pub fn boot<D: Disk>(
     };
     let ids = IdGenerator::new(member_id, boot);
     let pins = disk.pins().cloned().unwrap_or_default();
+    let segments = log.wal.needed_segments();
     // The closure of `new_cyclic` cannot return an error.
     let mut linked = Ok(());
     let raft_log = Log::new(Writer::new(log.wal, log.start.hard_state), |checkpoint_log| {
@@ -231,7 +233,14 @@ pub fn boot<D: Disk>(
                 auth: Auth::new(tokens, &config.auth, Arc::clone(&state.users)),
                 cluster: Arc::clone(&state.cluster),
                 leases: Leases::new(Arc::clone(&state.lessor), network_threads),
-                store: Arc::new(Store::new(storage, pins, file_sizes, &config, checkpoint_log)),
+                store: Arc::new(Store::new(
+                    storage,
+                    pins,
+                    segments,
+                    file_sizes,
+                    &config,
+                    checkpoint_log,
+                )),
                 raft: Arc::new(RaftHandle::new(network_threads, ids, replayed, budgets)),
                 peers: PeerHandles::new(peer_client, network, PEER_HASHES_MAX, budgets),
                 lifecycle: Lifecycle::begin(),
@@ -247,6 +256,7 @@ pub fn boot<D: Disk>(
     linked?;
     let member = raft_log.state();
     member.update_is_learner();
+    member.metrics.forced_start.set_former_voters(&former_voters);
     for feature in &member.config.features {
         member.metrics.set_feature_gate(feature.name, feature.beta, feature.enabled);
     }
@@ -331,7 +341,9 @@ impl<D: Disk> OpenLog<D> {
     ///
     /// This is meant for when the other members are permanently lost. If any of them is still running, the result is
     /// two separate clusters.
-    fn force_new(&mut self, config: &Config, mut cluster: Cluster) -> Result<(), StartError> {
+    ///
+    /// Returns the former voters.
+    fn force_new(&mut self, config: &Config, mut cluster: Cluster) -> Result<Vec<u64>, StartError> {
         let id = self.member_id;
         let peer_urls = config.advertise_peer_urls.clone();
         let wal_commit = self.start.hard_state.commit;
@@ -358,6 +370,8 @@ impl<D: Disk> OpenLog<D> {
             true => conf_change::promotion_context(id),
             false => Member { id, peer_urls, ..Member::default() }.json(),
         };
+        let voters = cluster.members.values().filter(|member| !member.is_learner);
+        let voters = voters.map(|member| member.id).collect();
         let members = cluster.members.into_keys().filter(|member| !learns || *member != id);
         let members: Vec<u64> = members.collect();
         let (forced, state) = force_new_cluster(id, &members, context, *hard_state);
@@ -371,7 +385,7 @@ impl<D: Disk> OpenLog<D> {
             "commit-index" = hard_state.commit,
             "forcing restart member"
         );
-        Ok(())
+        Ok(voters)
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod checkpoint_log;
 pub(crate) mod disk_state;
 pub(crate) mod file_sizes;
 pub mod flush_queue;
+pub(crate) mod needed_files;
 pub mod own_alarm;
 pub mod removals;
 
@@ -14,6 +15,7 @@ use etched_mvcc::Reader;
 use etched_storage::Storage;
 use etched_system::PinnedPaths;
 use etched_tls::FileThread;
+use etched_wal::NeededSegments;
 use parking_lot::Mutex;
 
 use crate::state::config::Config;
@@ -21,6 +23,7 @@ use crate::store::database::checkpoint_log::CheckpointLog;
 use crate::store::database::disk_state::DiskState;
 use crate::store::database::file_sizes::FileSizes;
 use crate::store::database::flush_queue::FlushQueue;
+use crate::store::database::needed_files::NeededFiles;
 use crate::store::database::own_alarm::OwnAlarm;
 
 /// Typical size in the key index of one key and of one record, in bytes.
@@ -35,6 +38,7 @@ pub(crate) struct VolumeSizes {
     file_bytes: u64,
     pub(crate) available_bytes: u64,
     pub(crate) lacks_directory: bool,
+    pub(crate) lacks_file: bool,
 }
 
 /// The size of the store. Both fields include records that are not in the file yet, because etcd writes new data to its
@@ -58,6 +62,7 @@ pub struct Store {
     pub(crate) storage: Arc<Storage>,
     /// Every change in the data directory goes through these pins.
     pub pins: PinnedPaths,
+    pub(crate) needed_files: NeededFiles,
     pub(crate) flush: FlushQueue,
     pub(crate) disk: DiskState,
     pub(crate) file_sizes: FileSizes,
@@ -73,6 +78,7 @@ impl Store {
     pub(crate) fn new(
         storage: Arc<Storage>,
         pins: PinnedPaths,
+        segments: NeededSegments,
         file_sizes: FileSizes,
         config: &Config,
         log: Weak<dyn CheckpointLog>,
@@ -82,10 +88,12 @@ impl Store {
             file_bytes: 0,
             available_bytes: storage.available_bytes(),
             lacks_directory: false,
+            lacks_file: false,
         };
         Self {
             storage,
             pins,
+            needed_files: NeededFiles { database: config.paths().store, segments },
             flush,
             disk: DiskState::default(),
             file_sizes,
