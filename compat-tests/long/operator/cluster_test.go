@@ -17,7 +17,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"etched.local/compat-tests/support/harness"
-	"etched.local/compat-tests/support/relay"
 )
 
 const (
@@ -38,12 +37,14 @@ type cluster struct {
 	release, restorer string
 	// flags are given to all members.
 	flags []string
-	// writesPaused keeps the clients of the machines waiting while it is locked.
+	// writesPaused keeps the clients waiting while it is locked.
 	writesPaused sync.RWMutex
 	// random makes the choices. Procedures draw from it in the same way, whatever the servers do.
 	random *rand.Rand
 	// network, if there is one, carries the bytes between the members.
-	network *relay.Network
+	network *network
+	// certificates, if there are any, make all URLs use TLS.
+	certificates *certificates
 	// spared, if there is one, is never the first of an order.
 	spared *machine
 
@@ -289,11 +290,25 @@ func (c *cluster) add(m *machine, asLearner bool) {
 			// A promotion whose answer is lost cannot be repeated, so the call has more time.
 			ctx, cancel := context.WithTimeout(context.Background(), patienceWithEtcd)
 			defer cancel()
-			_, err := c.membership().MemberPromote(ctx, &pb.MemberPromoteRequest{ID: id})
+			_, err := c.promoter(ctx).MemberPromote(ctx, &pb.MemberPromoteRequest{ID: id})
 			return err
 		})
 	}
 	c.settle()
+}
+
+// promoter is the leader if the operator has a certificate. As in etcd, a follower forwards only a token.
+func (c *cluster) promoter(ctx context.Context) pb.ClusterClient {
+	if c.certificates == nil {
+		return c.membership()
+	}
+	for _, m := range c.members {
+		status, err := pb.NewMaintenanceClient(m.conn).Status(ctx, &pb.StatusRequest{})
+		if err == nil && status.Leader == status.Header.MemberId {
+			return pb.NewClusterClient(m.conn)
+		}
+	}
+	return c.membership()
 }
 
 // forceNewCluster keeps the data of the first of these machines, and adds the others again.

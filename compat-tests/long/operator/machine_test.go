@@ -17,7 +17,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"etched.local/compat-tests/support/harness"
 	"etched.local/compat-tests/support/process"
@@ -42,9 +41,8 @@ type machine struct {
 	conn                  *grpc.ClientConn
 	log                   *os.File
 	releasePorts          func()
-	// With a network, peerURL is that of a relay in front of listenURL. The rules of the network need the id.
+	// With a network, peerURL is that of a relay in front of listenURL.
 	listenURL string
-	id        atomic.Uint64
 
 	// The settings count from the next start by the operator.
 	volume                *volume
@@ -60,16 +58,15 @@ type machine struct {
 func (c *cluster) newMachine() *machine {
 	client, peer, release, err := process.ReservePorts()
 	must(err)
-	m := &machine{name: fmt.Sprint("m", len(c.machines)), client: client, peerURL: "http://" + peer,
+	m := &machine{name: fmt.Sprint("m", len(c.machines)), client: client, peerURL: c.url(peer),
 		release: c.release, releasePorts: release, volume: c.newVolume(c.timeline), unsupervise: func() {}}
 	m.listenURL = m.peerURL
 	if c.network != nil {
-		front, err := c.network.Listen("127.0.0.1:0", peer, m.id.Load)
-		must(err)
-		m.peerURL, m.releasePorts = "http://"+front.Address, func() { front.Close(); release() }
+		front := c.network.listen(m, peer)
+		m.peerURL, m.releasePorts = c.url(front.Addr().String()), func() { front.Close(); release() }
 	}
 	again := backoff.Config{BaseDelay: writePause, Multiplier: 1, MaxDelay: writePause}
-	m.conn, err = grpc.NewClient("passthrough:///"+client, grpc.WithTransportCredentials(insecure.NewCredentials()),
+	m.conn, err = grpc.NewClient("passthrough:///"+client, grpc.WithTransportCredentials(c.transport()),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: again, MinConnectTimeout: callLimit}))
 	must(err)
 	m.log, err = os.Create(filepath.Join(c.logs, m.name+".log"))
@@ -122,7 +119,7 @@ func (c *cluster) start(machines ...*machine) {
 func (c *cluster) startWith(m *machine, more ...string) {
 	program, timeline := c.program(m), m.volume.timeline
 	flags := slices.Concat(m.identity(), []string{"--initial-cluster-state", m.state, "--listen-peer-urls", m.listenURL,
-		"--listen-client-urls", "http://" + m.client, "--advertise-client-urls", "http://" + m.client}, c.flags, more)
+		"--listen-client-urls", c.url(m.client), "--advertise-client-urls", c.url(m.client)}, c.flags, more)
 	c.say("start %s", strings.Join(flags, " "))
 	launch := func() error {
 		cmd := exec.Command(program, flags...)

@@ -7,6 +7,7 @@ package operator
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
 	"math/rand/v2"
 	"sync"
@@ -23,10 +24,14 @@ const (
 	objectsOfResource = 1000
 	writesPerSecond   = 30
 
-	eventEvery, eventSeconds = 10, 30
-)
+	// writesOfWriter is the most that one writer sends in a second. Each waits for its answer.
+	writesOfWriter = 25
 
-var bytesOfResource = map[string]int{"/registry/leases/": 500, "/registry/pods/": 4000, "/registry/minions/": 12000}
+	eventEvery  = 10
+	eventPrefix = "/registry/events/"
+	// leaseSeconds is less than the time between two steps, because each leader change extends all leases.
+	leaseSeconds = 5
+)
 
 // object is what its only writer knows of a key.
 type object struct {
@@ -37,7 +42,10 @@ type object struct {
 }
 
 type resource struct {
-	prefix  string
+	prefix string
+	bytes  int
+	// rate is in writes per second.
+	rate    float64
 	objects []object
 	// heard counts the events of the objects.
 	heard atomic.Int64
@@ -52,19 +60,34 @@ type apiserver struct {
 	writes, events atomic.Int64
 }
 
-func startApiserver(c *cluster, factor float64) *apiserver {
-	client, err := clientv3.New(clientv3.Config{Endpoints: c.endpoints(), Logger: zap.NewNop()})
+// resourcesFor divides a rate of writes. What exceeds the usual rate goes to the smallest objects, as it does in a
+// cluster with many nodes. Otherwise, the backup of a fast run would fill the disk.
+func resourcesFor(factor, rate float64) []*resource {
+	ofLarge := min(writesPerSecond*factor, rate/3)
+	return []*resource{
+		{prefix: "/registry/leases/", bytes: 500, rate: rate - 2*ofLarge},
+		{prefix: "/registry/pods/", bytes: 4000, rate: ofLarge},
+		{prefix: "/registry/minions/", bytes: 12000, rate: ofLarge},
+	}
+}
+
+func startApiserver(c *cluster, identity *tls.Config, factor, rate float64) *apiserver {
+	client, err := clientv3.New(clientv3.Config{Endpoints: c.endpoints(), TLS: identity, Logger: zap.NewNop()})
 	must(err)
 	ctx, cancel := context.WithCancel(client.Ctx())
-	a := &apiserver{Client: client, cluster: c, stopWriters: cancel}
-	for prefix := range bytesOfResource {
-		r := &resource{prefix: prefix, objects: make([]object, max(1, int(objectsOfResource*factor)))}
+	a := &apiserver{Client: client, cluster: c, resources: resourcesFor(factor, rate), stopWriters: cancel}
+	for _, r := range a.resources {
+		r.objects = make([]object, max(1, int(objectsOfResource*factor)))
 		for number := range r.objects {
-			r.objects[number].key = fmt.Sprintf("%snamespace-%02d/object-%06d", prefix, number%50, number)
+			r.objects[number].key = fmt.Sprintf("%snamespace-%02d/object-%06d", r.prefix, number%50, number)
 		}
-		a.resources = append(a.resources, r)
 		go a.watch(r)
-		a.writers.Go(func() { a.write(ctx, r, time.Duration(float64(time.Second)/writesPerSecond/factor)) })
+		writers := min(len(r.objects), 1+int(r.rate/writesOfWriter))
+		period := time.Duration(float64(writers) / r.rate * float64(time.Second))
+		for number := range writers {
+			own := r.objects[number*len(r.objects)/writers : (number+1)*len(r.objects)/writers]
+			a.writers.Go(func() { a.write(ctx, own, r.bytes, period) })
+		}
 	}
 	return a
 }
@@ -74,25 +97,41 @@ func (a *apiserver) close() {
 	a.writers.Wait()
 }
 
-func (a *apiserver) write(ctx context.Context, r *resource, pause time.Duration) {
-	for count := 0; passes(ctx, pause); count++ {
+func (a *apiserver) write(ctx context.Context, own []object, bytes int, period time.Duration) {
+	every(ctx, period, func() {
+		a.cluster.writesPaused.RLock()
+		defer a.cluster.writesPaused.RUnlock()
 		call, cancel := context.WithTimeout(ctx, callLimit)
-		one := &r.objects[rand.IntN(len(r.objects))]
+		defer cancel()
+		one := &own[rand.IntN(len(own))]
 		if one.pending == "" {
-			one.pending = objectText(bytesOfResource[r.prefix])
+			one.pending = objectText(bytes)
 		}
-		if a.update(call, one) == nil && count%eventEvery == 0 {
-			if lease, err := a.Grant(call, eventSeconds); err == nil {
-				_, _ = a.Put(call, fmt.Sprint("/registry/events/", lease.ID), objectText(500), clientv3.WithLease(lease.ID))
+		if a.update(call, one) == nil && rand.IntN(eventEvery) == 0 {
+			if lease, err := a.Grant(call, leaseSeconds); err == nil {
+				_, _ = a.Put(call, fmt.Sprint(eventPrefix, lease.ID), objectText(500), clientv3.WithLease(lease.ID))
 			}
 		}
-		cancel()
+	})
+}
+
+// every repeats an action until the context ends. It does not make up for the turns that a slow action has missed.
+func every(ctx context.Context, period time.Duration, action func()) {
+	ticker := time.NewTicker(period)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+			action()
+		}
 	}
 }
 
 // objectText can be compressed as real objects can: names of fields repeat, and ids do not.
 func objectText(bytes int) string {
-	var text []byte
+	text := make([]byte, 0, bytes+64)
 	for len(text) < bytes {
 		text = fmt.Appendf(text, `"f:containerStatuses":{"resourceVersion":"%016x"},`, rand.Uint64())
 	}
@@ -147,7 +186,8 @@ func (a *apiserver) watch(r *resource) {
 	}
 }
 
-// finish stops the writers. Each object must then have its last value, and each watch must get all events.
+// finish stops the writers. Each object must then have its last value, each watch must get all events, and each
+// Event must expire.
 func (a *apiserver) finish() {
 	a.stopWriters()
 	a.writers.Wait()
@@ -175,4 +215,11 @@ func (a *apiserver) finish() {
 			a.cluster.noteHarm("lost events", err)
 		}
 	}
+	a.cluster.insist("the expiry of Events", func(ctx context.Context) error {
+		answer, err := a.Get(ctx, eventPrefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
+		if err == nil && answer.Count > 0 {
+			return fmt.Errorf("%d remain", answer.Count)
+		}
+		return err
+	})
 }

@@ -1,22 +1,26 @@
 //go:build load
 
 // The long run, `cargo xtask compare soak`: three members serve clients like those of Kubernetes, and a backup follows
-// them, while faults and procedures take turns. One member is spared each restart until the time is over, so that its
-// use of the machine can show a leak. Restores are left out, because they discard acknowledged writes.
+// them, while faults and procedures take turns. All connections use TLS, and all clients are users. The backup and one
+// member are spared each fault until the time is over, so that their use of the machine can show a leak. Restores are
+// left out, because they discard acknowledged writes.
 
 package operator
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"flag"
 	"fmt"
 	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -26,28 +30,37 @@ import (
 
 	"etched.local/compat-tests/support/harness"
 	"etched.local/compat-tests/support/process"
-	"etched.local/compat-tests/support/relay"
 )
 
 const (
-	restOfStep = 10 * time.Second
-	// compactEvery is longer than a client or the backup needs to leave a member that hangs.
-	compactEvery = time.Minute
+	restOfStep    = 10 * time.Second
+	isolationTime = 5 * time.Second
+	// The history has a fixed number of revisions, so that its size does not depend on the faults. It covers this many
+	// seconds of writes, which is longer than a client or the backup needs to leave a member that hangs.
+	historySeconds = 75
+	// otherWrites is about what the operator's clients and the visitors add to each second.
+	otherWrites = 20
+	// historyMax keeps the database far below its quota.
+	historyMax           = 300_000
+	compactionsOfHistory = 10
 )
 
 var (
-	minutes = flag.Float64("minutes", 120, "the duration of the long run")
-	factor  = flag.Float64("scale", 1, "a factor for its objects and its rate of writes")
+	minutes   = flag.Float64("minutes", 120, "the duration of the long run")
+	revisions = flag.Int64("revisions", 20_000_000, "the revision at which it ends earlier")
+	factor    = flag.Float64("scale", 1, "a factor for its objects and its default rate")
+	rate      = flag.Float64("rate", 0, "its writes of objects per second; 0 means 90 times the scale")
 )
 
-// sparing procedures restart only the first member of the order.
+// sparing procedures affect only the first member of the order. The spared member is always in the quorum, so it
+// needs no snapshot.
 var sparing = []procedure{
 	{"kill a member", restartAfter(syscall.SIGKILL)},
 	{"stop a member", restartAfter(syscall.SIGTERM)},
 	{"freeze a member", freeze},
-	{"cut the links of a member", isolate(relay.Rule{Cut: true})},
-	{"hold back the bytes of a member", isolate(relay.Rule{Hang: true})},
-	{"lose the bytes of a member", isolate(relay.Rule{Hole: true})},
+	{"cut the links of a member", isolate(cut)},
+	{"hold back the bytes of a member", isolate(holdBack)},
+	{"lose the bytes of a member", isolate(lose)},
 	{"replace a member", replace},
 	{"scale up and down", scale},
 	{"lose a volume", func(c *cluster) { loseVolume(c, c.order()[0]) }},
@@ -70,30 +83,22 @@ func restartAfter(signal syscall.Signal) func(*cluster) {
 }
 
 func freeze(c *cluster) {
-	m := c.shuffled()[0]
+	m := c.order()[0]
 	c.signal(syscall.SIGSTOP, m)
 	c.overlook()
 	c.signal(syscall.SIGCONT, m)
 }
 
-func isolate(rule relay.Rule) func(*cluster) {
+func isolate(fault linkFault) func(*cluster) {
 	return func(c *cluster) {
-		c.insist("member list", func(ctx context.Context) error {
-			listed, err := c.listed(ctx)
-			for _, m := range c.members {
-				m.id.Store(m.idIn(listed))
-			}
-			return err
-		})
-		all, rules := c.shuffled(), relay.Rules{}
-		for _, m := range all[1:] {
-			alone, other := all[0].id.Load(), m.id.Load()
-			rules[[2]uint64{alone, other}], rules[[2]uint64{other, alone}] = rule, rule
+		m := c.order()[0]
+		c.say("%s is alone", m.name)
+		until := time.Now().Add(isolationTime)
+		c.network.isolation.Store(&isolation{m, fault, until})
+		if c.write(context.Background(), m, c.timeline) == nil && time.Now().Before(until) {
+			must(fmt.Errorf("%s acknowledges a write while it is isolated", m.name))
 		}
-		c.say("%s is alone", all[0].name)
-		c.network.Set(relay.WithUnnamed(rules))
-		c.overlook()
-		c.network.Set(nil)
+		time.Sleep(time.Until(until))
 	}
 }
 
@@ -101,12 +106,18 @@ type soak struct {
 	*cluster
 	clients *apiserver
 	backup  *process.Process
-	// usages are those of the spared member and of the backup, after each step.
-	usages []usage
-	// The next compaction removes what is older than this revision, and than this write of the operator's clients.
-	oldRevision int64
-	oldKey      string
-	compacted   time.Time
+	// These flags make a tool act as the operator or as the backup.
+	asRoot, asBackup []string
+	// nameless has a certificate that names no user.
+	nameless *tls.Config
+	// oldKey is a write of the operator's clients that all members had after the previous step.
+	oldKey string
+	// latest and compacted are revisions of the spared member.
+	latest, compacted atomic.Int64
+
+	samples        []sample
+	visits         atomic.Int64
+	savedSnapshots int64
 }
 
 func (s *soak) backupFolder() string { return filepath.Join(s.dir, "backup") }
@@ -115,66 +126,120 @@ func (s *soak) startBackup() {
 	log, err := os.Create(filepath.Join(s.logs, "backup.log"))
 	must(err)
 	defer log.Close()
-	s.backup, err = process.Start(exec.Command(harness.Binary("etchedutl"), "backup", "run", "--to", s.backupFolder(),
-		"--keep-hourly=1", "--endpoints", strings.Join(s.endpoints(), ",")), log)
+	arguments := []string{"backup", "run", "--to", s.backupFolder(), "--keep-hourly=1", "--endpoints", strings.Join(s.endpoints(), ",")}
+	s.backup, err = process.Start(exec.Command(harness.Binary("etchedutl"), slices.Concat(arguments, s.asBackup)...), log)
 	must(err)
 }
 
 func (c *cluster) endpoints() (all []string) {
 	for _, m := range c.members {
-		all = append(all, m.client)
+		all = append(all, c.url(m.client))
 	}
 	return all
 }
 
+// etcdctl runs a command of the operator at the spared member.
+func (s *soak) etcdctl(arguments ...string) {
+	connection := []string{"--endpoints", s.url(s.spared.client), "--dial-timeout=30s"}
+	s.command(harness.Binary("etcdctl"), slices.Concat(arguments, connection, s.asRoot)...)
+}
+
+func (s *soak) saveSnapshot(*cluster) {
+	file := filepath.Join(s.dir, "snapshot.db")
+	s.etcdctl("snapshot", "save", file)
+	s.command(harness.Binary("etchedutl"), "snapshot", "status", file)
+	must(os.Remove(file))
+	s.savedSnapshots++
+}
+
+// background starts an activity, and returns a function that ends it.
+func (s *soak) background(name string, activity func(context.Context)) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() {
+		if err := attempt(func() { activity(ctx) }); err != nil {
+			s.noteHarm(name, err)
+		}
+	})
+	return func() {
+		cancel()
+		running.Wait()
+	}
+}
+
 func (s *soak) step(p procedure) {
-	s.say("== %s", p.name)
+	s.say("== %s, at revision %d", p.name, s.latest.Load())
 	p.perform(s.cluster)
 	s.settle()
 	s.clients.SetEndpoints(s.endpoints()...)
+	for _, m := range s.machines {
+		if !slices.Contains(s.members, m) {
+			m.conn.Close()
+			must(os.RemoveAll(m.volume.dir))
+		}
+	}
 }
 
-func (s *soak) run(until time.Time) {
-	spared := s.spared.run.Load()
-	for time.Now().Before(until) {
-		s.step(sparing[s.random.IntN(len(sparing))])
+// spare performs the sparing procedures and takes samples, until the time is over or the revision is reached.
+func (s *soak) spare(until time.Time) {
+	m := s.spared
+	spared, dir := m.run.Load(), m.volume.dir
+	defer s.background("the samples", func(ctx context.Context) { s.record(ctx, spared.Pid(), dir) })()
+	defer s.background("the visitors", func(ctx context.Context) {
+		every(ctx, visitEvery, func() {
+			if s.visit(ctx, m, s.nameless) == nil {
+				s.visits.Add(1)
+			}
+		})
+	})()
+	// The procedures are dealt like cards, so that the quarters of a run are alike.
+	deck := append(slices.Clone(sparing), procedure{"save a snapshot", s.saveSnapshot})
+	for card := 0; time.Now().Before(until) && s.latest.Load() < *revisions; card = (card + 1) % len(deck) {
+		if card == 0 {
+			s.random.Shuffle(len(deck), func(a, b int) { deck[a], deck[b] = deck[b], deck[a] })
+		}
+		s.step(deck[card])
 		time.Sleep(restOfStep)
 		if !spared.Alive() || !s.backup.Alive() {
-			must(fmt.Errorf("a process has exited; %s: %v, the backup: %v", s.spared.name, spared.State(), s.backup.State()))
+			must(fmt.Errorf("a process has exited; %s: %v, the backup: %v", m.name, spared.State(), s.backup.State()))
 		}
-		found := measure(spared.Pid(), s.spared.volume.dir, s.backup.Pid())
-		s.say("usage %v", found)
-		s.usages = append(s.usages, found)
-		if time.Since(s.compacted) > compactEvery {
-			s.compact()
-		}
-	}
-	// After a restart of all members, the backup has a new base, which would hide wrong pieces.
-	s.compareBackup()
-	s.spared = nil
-	for _, p := range closing {
-		s.step(p)
+		s.deleteOldKeys()
 	}
 }
 
-// compact keeps the size of the data constant. It also deletes keys of the operator's clients that were seen at all members.
-func (s *soak) compact() {
+// deleteOldKeys keeps the keys of the operator's clients from accumulating.
+func (s *soak) deleteOldKeys() {
 	s.mu.Lock()
 	s.timeline.acknowledged = slices.DeleteFunc(s.timeline.acknowledged, func(key string) bool { return key < s.oldKey })
 	s.mu.Unlock()
-	kv := pb.NewKVClient(s.spared.conn)
-	if s.oldRevision > 0 {
-		s.insist("compact", func(ctx context.Context) error {
-			if _, err := kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("0"), RangeEnd: []byte(s.oldKey)}); err != nil {
-				return err
-			}
-			// The same revision would be refused after an attempt whose answer was lost.
-			s.oldRevision++
-			_, err := kv.Compact(ctx, &pb.CompactionRequest{Revision: s.oldRevision})
+	if s.oldKey != "" {
+		s.insist("delete old keys", func(ctx context.Context) error {
+			_, err := pb.NewKVClient(s.spared.conn).DeleteRange(ctx, &pb.DeleteRangeRequest{Key: []byte("0"), RangeEnd: []byte(s.oldKey)})
 			return err
 		})
 	}
-	s.oldRevision, s.oldKey, s.compacted = s.revision(), slices.Max(s.timeline.settled), time.Now()
+	s.settle()
+	s.oldKey = slices.Max(s.timeline.settled)
+}
+
+// compact keeps this many revisions, until the context ends. After an error, it tries again in the next turn.
+func (s *soak) compact(ctx context.Context, kv pb.KVClient, history int64) {
+	every(ctx, time.Second, func() {
+		call, cancel := context.WithTimeout(ctx, callLimit)
+		defer cancel()
+		answer, err := kv.Range(call, &pb.RangeRequest{Key: []byte("0"), Serializable: true})
+		if err != nil {
+			return
+		}
+		s.latest.Store(answer.Header.Revision)
+		oldest := answer.Header.Revision - history
+		if oldest < s.compacted.Load()+history/compactionsOfHistory {
+			return
+		}
+		if _, err := kv.Compact(call, &pb.CompactionRequest{Revision: oldest}); err == nil {
+			s.compacted.Store(oldest)
+		}
+	})
 }
 
 func (s *soak) revision() (revision int64) {
@@ -187,7 +252,10 @@ func (s *soak) revision() (revision int64) {
 }
 
 // compareBackup waits until the backup has the present revision, and compares its hash with that of each member.
+// The writers wait, so that this revision is not compacted.
 func (s *soak) compareBackup() {
+	s.writesPaused.Lock()
+	defer s.writesPaused.Unlock()
 	revision, tool := s.revision(), harness.Binary("etchedutl")
 	if err := attempt(func() {
 		s.insist("backup status", func(ctx context.Context) error {
@@ -199,7 +267,8 @@ func (s *soak) compareBackup() {
 			return nil
 		})
 		for _, endpoint := range s.endpoints() {
-			s.command(tool, "backup", "verify", "--from", s.backupFolder(), "--endpoints", endpoint, fmt.Sprint("--revision=", revision))
+			arguments := []string{"backup", "verify", "--from", s.backupFolder(), "--endpoints", endpoint, fmt.Sprint("--revision=", revision)}
+			s.command(tool, slices.Concat(arguments, s.asBackup)...)
 		}
 	}); err != nil {
 		s.noteHarm(wrongBackup, err)
@@ -208,47 +277,64 @@ func (s *soak) compareBackup() {
 
 const wrongBackup = "the backup"
 
-var repairLine = regexp.MustCompile(`.*(repairs itself|replaced this member|have different data|"kind":"divergence").*`)
-
-// repairs returns the first such line of each member. No step damages a file, so there must be none.
-func (s *soak) repairs() (lines []string) {
-	for _, m := range s.machines {
-		log, err := os.ReadFile(m.log.Name())
-		must(err)
-		if line := repairLine.Find(log); line != nil {
-			lines = append(lines, fmt.Sprintf("%s: %s", m.name, line))
-		}
+func newSoak(t *testing.T) *soak {
+	logs, err := filepath.Abs(fmt.Sprint("../../../target/robust/soak-", *firstSeed))
+	require.NoError(t, err)
+	require.NoError(t, os.RemoveAll(logs))
+	t.Log("the logs and samples.csv are in", logs)
+	issued := newCertificates(t)
+	// At the default cost, the visitors' logins would take processor time from the writes.
+	flags := slices.Concat(issued.serverFlags, []string{"--bcrypt-cost=4"})
+	return &soak{
+		cluster: &cluster{flavour: etched, dir: t.TempDir(), logs: logs, network: &network{}, certificates: issued,
+			flags: flags, random: rand.New(rand.NewPCG(uint64(*firstSeed), 2))},
+		asRoot:   issued.toolFlags(t, "root"),
+		asBackup: issued.toolFlags(t, "backup"),
+		nameless: issued.clients.Trusting(t, issued.clients.Sign(t, "")),
 	}
-	return lines
+}
+
+func (s *soak) run(t *testing.T, rate float64) {
+	s.bootstrap()
+	s.spared = s.members[2]
+	s.enableAuth()
+	s.startBackup()
+	defer s.backup.Kill()
+	authority := s.certificates.clients
+	s.clients = startApiserver(s.cluster, authority.Trusting(t, authority.Sign(t, "apiserver")), *factor, rate)
+	defer s.clients.close()
+	kv := pb.NewKVClient(s.spared.conn)
+	history := min(int64((rate+otherWrites)*historySeconds), historyMax)
+	defer s.background("compaction", func(ctx context.Context) { s.compact(ctx, kv, history) })()
+
+	began := time.Now()
+	s.spare(began.Add(time.Duration(*minutes * float64(time.Minute))))
+	t.Logf("%d revisions in %v", s.latest.Load(), time.Since(began).Round(time.Second))
+	s.judge(t)
+	// After a restart of all members, the backup has a new base, which would hide wrong pieces.
+	s.compareBackup()
+
+	s.spared = nil
+	for _, p := range closing {
+		s.step(p)
+	}
+	s.clients.finish()
+	s.compareBackup()
 }
 
 func TestLoad(t *testing.T) {
 	harness.NeedsEtched(t)
-	logs, err := filepath.Abs(fmt.Sprint("../../../target/robust/soak-", *firstSeed))
-	require.NoError(t, err)
-	require.NoError(t, os.RemoveAll(logs))
-	t.Log("the logs are in", logs)
-	s := &soak{cluster: &cluster{flavour: etched, dir: t.TempDir(), logs: logs, network: relay.NewNetwork(0),
-		random: rand.New(rand.NewPCG(uint64(*firstSeed), 2))}}
+	writeRate := cmp.Or(*rate, 3*writesPerSecond**factor)
+	require.Positive(t, *factor, "the scale")
+	require.Positive(t, writeRate, "the rate")
+	s := newSoak(t)
 	defer s.close()
-	require.NoError(t, attempt(func() {
-		s.bootstrap()
-		s.spared = s.members[2]
-		s.startBackup()
-		defer s.backup.Kill()
-		s.clients = startApiserver(s.cluster, *factor)
-		defer s.clients.close()
-		s.run(time.Now().Add(time.Duration(*minutes * float64(time.Minute))))
-		s.clients.finish()
-		s.compareBackup()
-	}), "the run was aborted")
-	t.Logf("%d steps, %d acknowledged writes of objects, %d events", len(s.usages)+len(closing), s.clients.writes.Load(), s.clients.events.Load())
+	require.NoError(t, attempt(func() { s.run(t, writeRate) }), "the run was aborted")
 	s.mu.Lock()
 	ofBackup := s.harm[wrongBackup]
 	delete(s.harm, wrongBackup)
 	s.mu.Unlock()
 	t.Run("no acknowledged write or event is lost", func(t *testing.T) { require.Empty(t, s.takeHarm()) })
-	t.Run("memory, files and descriptors stay flat", func(t *testing.T) { requireFlat(t, s.usages) })
 	t.Run("no healthy member is repaired", func(t *testing.T) { require.Empty(t, s.repairs()) })
 	t.Run("the backup has the hash of each member", func(t *testing.T) { require.Empty(t, ofBackup) })
 }

@@ -1,46 +1,74 @@
 //go:build load
 
-// What the processes of the long run use, and whether that grows.
+// What the spared member and the backup use. The samples go to samples.csv, from which soak_plot.py draws a plot.
 
 package operator
 
 import (
+	"context"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
-	"testing"
-
-	"github.com/stretchr/testify/require"
+	"time"
 )
 
-// gauges may grow by a tenth and by their slack. The log comes and goes in files of 64 MB.
-var gauges = [...]struct {
-	name  string
-	slack int64
-}{
-	{"member: memory, KiB", 4 << 10}, {"member: threads", 2}, {"member: descriptors", 4},
-	{"member: files", 1}, {"member: disk space, KiB", 64 << 10},
-	{"backup: memory, KiB", 4 << 10}, {"backup: descriptors", 4},
+// record takes samples until the context ends. It writes each at once, so that an aborted run also leaves them.
+func (s *soak) record(ctx context.Context, member int, dir string) {
+	table, err := os.Create(filepath.Join(s.logs, "samples.csv"))
+	must(err)
+	defer table.Close()
+	header := "seconds,revision,compacted"
+	for _, gauge := range gauges {
+		header += "," + gauge.column
+	}
+	_, err = fmt.Fprintln(table, header)
+	must(err)
+	began := time.Now()
+	every(ctx, sampleEvery, func() {
+		one := sample{time.Since(began), s.latest.Load(), s.compacted.Load(), s.measure(member, dir)}
+		s.samples = append(s.samples, one)
+		row := fmt.Sprintf("%.0f,%d,%d", one.elapsed.Seconds(), one.revision, one.compacted)
+		for _, value := range one.values {
+			row += fmt.Sprint(",", value)
+		}
+		_, err := fmt.Fprintln(table, row)
+		must(err)
+	})
 }
 
-// usage has a value for each gauge.
-type usage [len(gauges)]int64
+// measure takes RssAnon as the memory: the resident heap and stacks, with what the allocator retains. It leaves out
+// the program's code and the kernel's page cache.
+func (s *soak) measure(member int, dir string) (values [gaugeCount]int64) {
+	values[memberMemory] = statusOf(member, "RssAnon")
+	values[memberDescriptors] = descriptors(member)
+	values[memberThreads] = statusOf(member, "Threads")
+	eachFile(dir, func(path string, kib int64) {
+		values[memberFiles]++
+		if filepath.Base(filepath.Dir(path)) == "wal" {
+			values[memberWAL] += kib
+		} else {
+			values[memberData] += kib
+		}
+	})
+	values[backupMemory] = statusOf(s.backup.Pid(), "RssAnon")
+	values[backupDescriptors] = descriptors(s.backup.Pid())
+	values[backupThreads] = statusOf(s.backup.Pid(), "Threads")
+	eachFile(s.backupFolder(), func(_ string, kib int64) { values[backupData] += kib })
+	return values
+}
 
-func measure(member int, dir string, backup int) usage {
-	var files, blocks int64
-	must(filepath.Walk(dir, func(_ string, file fs.FileInfo, err error) error {
-		// The member can remove a file during the walk.
+// eachFile reports the disk space that each file occupies.
+func eachFile(dir string, visit func(path string, kib int64)) {
+	must(filepath.Walk(dir, func(path string, file fs.FileInfo, err error) error {
+		// The owner can remove a file during the walk.
 		if err == nil && !file.IsDir() {
-			files, blocks = files+1, blocks+file.Sys().(*syscall.Stat_t).Blocks
+			visit(path, file.Sys().(*syscall.Stat_t).Blocks/2)
 		}
 		return nil
 	}))
-	return usage{statusOf(member, "RssAnon"), statusOf(member, "Threads"), descriptors(member), files, blocks / 2,
-		statusOf(backup, "RssAnon"), descriptors(backup)}
 }
 
 func statusOf(pid int, field string) (value int64) {
@@ -56,24 +84,4 @@ func descriptors(pid int) int64 {
 	open, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
 	must(err)
 	return int64(len(open))
-}
-
-// requireFlat compares the medians of the second and the last third of the run. In the first third, the caches fill.
-func requireFlat(t *testing.T, usages []usage) {
-	require.GreaterOrEqual(t, len(usages), 3, "the run is too short")
-	for at, gauge := range gauges {
-		var medians [3]int64
-		for third := range medians {
-			var values []int64
-			for _, one := range usages[third*len(usages)/3 : (third+1)*len(usages)/3] {
-				values = append(values, one[at])
-			}
-			slices.Sort(values)
-			medians[third] = values[len(values)/2]
-		}
-		t.Logf("%-24s %8d", gauge.name, medians)
-		if medians[2] > medians[1]+medians[1]/10+gauge.slack {
-			t.Errorf("%s: this grows", gauge.name)
-		}
-	}
 }

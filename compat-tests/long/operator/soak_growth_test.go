@@ -1,0 +1,159 @@
+// Whether the resource use of the soak test levels off. This file has no build tag, so its tests run with the operator's.
+
+package operator
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+const (
+	growthPercentMax = 3
+	sampleEvery      = 5 * time.Second
+	// shortestRun has a first quarter that outlasts the five minutes of a token's lifetime and of a checkpoint interval.
+	shortestRun = 30 * time.Minute
+	// segmentKiB is a WAL segment of 64 MB, and some room for the batch that overfills it.
+	segmentKiB = 64 << 10
+)
+
+// The positions of the values in a sample.
+const (
+	memberMemory = iota
+	memberDescriptors
+	memberThreads
+	memberData
+	memberWAL
+	memberFiles
+	backupMemory
+	backupDescriptors
+	backupThreads
+	backupData
+	gaugeCount
+)
+
+var gauges = [gaugeCount]struct {
+	column string
+	// unit is one thread or one WAL segment. The gauge may grow by that much, even if it exceeds the percentage.
+	unit int64
+	// accumulates exempts a gauge. The backup keeps each revision for at least an hour, and prunes only once an hour.
+	accumulates bool
+}{
+	memberMemory:      {column: "member_memory_kib"},
+	memberDescriptors: {column: "member_descriptors"},
+	memberThreads:     {column: "member_threads", unit: 1},
+	memberData:        {column: "member_data_kib"},
+	memberWAL:         {column: "member_wal_kib", unit: segmentKiB},
+	memberFiles:       {column: "member_files", unit: 1},
+	backupMemory:      {column: "backup_memory_kib"},
+	backupDescriptors: {column: "backup_descriptors"},
+	backupThreads:     {column: "backup_threads", unit: 1},
+	backupData:        {column: "backup_data_kib", accumulates: true},
+}
+
+type sample struct {
+	elapsed             time.Duration
+	revision, compacted int64
+	values              [gaugeCount]int64
+}
+
+var errTooShort = errors.New("the run is too short to judge")
+
+// quarter counts from 1. The samples are evenly spaced in time.
+func quarter(samples []sample, number int) []sample {
+	return samples[(number-1)*len(samples)/4 : number*len(samples)/4]
+}
+
+func median(samples []sample, gauge int) int64 {
+	var values []int64
+	for _, one := range samples {
+		values = append(values, one.values[gauge])
+	}
+	slices.Sort(values)
+	return values[len(values)/2]
+}
+
+// growing returns the gauges whose medians grow too much from the second quarter to the last. The first quarter is
+// for caches and the history to fill. If it cannot have sufficed, the error is errTooShort.
+func growing(samples []sample) (columns []string, err error) {
+	if len(samples) < 4 || samples[len(samples)-1].elapsed < shortestRun {
+		return nil, fmt.Errorf("%w: it needs %v", errTooShort, shortestRun)
+	}
+	if quarter(samples, 2)[0].compacted == 0 {
+		return nil, fmt.Errorf("%w: its first quarter had no compaction", errTooShort)
+	}
+	for at, gauge := range gauges {
+		before := median(quarter(samples, 2), at)
+		growth := median(quarter(samples, 4), at) - before
+		if !gauge.accumulates && growth > max(before*growthPercentMax/100, gauge.unit) {
+			columns = append(columns, gauge.column)
+		}
+	}
+	return columns, nil
+}
+
+// levelRun has memory that fills in the first fifth, and then follows a sawtooth with rare peaks.
+func levelRun(length time.Duration) []sample {
+	samples := make([]sample, length/sampleEvery)
+	for at := range samples {
+		memory := int64(min(100_000, 500_000*at/len(samples)) + at%12*1000)
+		if at%97 == 0 {
+			memory *= 3
+		}
+		samples[at] = sample{elapsed: time.Duration(at+1) * sampleEvery, compacted: int64(at), values: [gaugeCount]int64{
+			memberMemory: memory, memberDescriptors: 50, memberThreads: 12, memberData: 300_000, memberWAL: 125_000,
+			memberFiles: 7, backupMemory: memory / 4, backupDescriptors: 12, backupThreads: 3, backupData: int64(at) * 1000,
+		}}
+	}
+	return samples
+}
+
+func TestGrowthCheckAcceptsLevelUse(t *testing.T) {
+	for _, length := range []time.Duration{shortestRun, 2 * time.Hour} {
+		found, err := growing(levelRun(length))
+		require.NoError(t, err)
+		require.Empty(t, found)
+	}
+}
+
+func TestGrowthCheckFindsASlowLeak(t *testing.T) {
+	// The middles of the two quarters are an hour apart.
+	for _, leak := range []struct {
+		gauge               int
+		tolerated, reported int64
+	}{
+		{memberMemory, 2500, 4000}, {memberDescriptors, 1, 2}, {memberThreads, 1, 2}, {memberData, 8000, 10_000},
+		{memberWAL, 62_500, 125_000}, {memberFiles, 1, 2},
+		{backupMemory, 600, 1000}, {backupDescriptors, 0, 1}, {backupThreads, 1, 2},
+	} {
+		column := gauges[leak.gauge].column
+		t.Run(column, func(t *testing.T) {
+			withLeak := func(perHour int64) []string {
+				samples := levelRun(2 * time.Hour)
+				for at := range samples {
+					samples[at].values[leak.gauge] += perHour * int64(at) / int64(time.Hour/sampleEvery)
+				}
+				found, err := growing(samples)
+				require.NoError(t, err)
+				return found
+			}
+			require.Empty(t, withLeak(leak.tolerated))
+			require.Equal(t, []string{column}, withLeak(leak.reported))
+		})
+	}
+}
+
+func TestGrowthCheckRefusesToJudgeAShortRun(t *testing.T) {
+	compactedLate := levelRun(2 * time.Hour)
+	for at := range len(compactedLate) / 3 {
+		compactedLate[at].compacted = 0
+	}
+	for _, samples := range [][]sample{nil, levelRun(shortestRun - time.Minute), compactedLate} {
+		_, err := growing(samples)
+		require.ErrorIs(t, err, errTooShort)
+	}
+}
