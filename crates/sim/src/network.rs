@@ -64,8 +64,12 @@ impl<S: Clone> Network<S> {
         if rng.chance(loss) {
             return None;
         }
-        // A transport must never duplicate a ReadIndex request.
-        let may_double = packet.message.r#type() != MessageType::MsgReadIndex;
+        // The real transport duplicates nothing. Raft relies on that only for these two kinds of request.
+        let may_double = match packet.message.r#type() {
+            MessageType::MsgReadIndex => false,
+            MessageType::MsgProp => packet.message.term() != 0,
+            _ => true,
+        };
         let copies = 1 + usize::from(may_double && rng.chance(twice));
         let mut last = step;
         for _ in 0..copies {

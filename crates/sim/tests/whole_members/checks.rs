@@ -12,6 +12,8 @@ use etched_proto::etcdserverpb::InternalRaftRequest;
 use etched_proto::mvccpb::{Event, KeyValue, event::EventType};
 use prost::Message as _;
 
+use crate::exemptions::Exemption;
+use crate::state::Checksum;
 use crate::sum::Sum;
 
 /// The lowest id that members use for their internal requests. Simulated clients use lower ids.
@@ -99,7 +101,7 @@ impl Outcome {
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
     effects: BTreeMap<u64, u64>,
-    states: BTreeMap<u64, u64>,
+    states: BTreeMap<u64, Checksum>,
     /// The member that was elected in each term.
     leaders: BTreeMap<u64, u64>,
     /// The process that acted as the leader of each term: how many times its machine had started a member.
@@ -117,9 +119,6 @@ pub(crate) struct Checks {
     leases: BTreeMap<i64, Lease>,
     /// The ids of all applied requests.
     requests: BTreeSet<u64>,
-    /// The requests that were forwarded without a term. The simulated network may duplicate them, unlike the real
-    /// transport.
-    pub(crate) unbound: BTreeSet<u64>,
     /// Whether the members' complete states are compared at every eighth index. Tests with a lot of data disable this,
     /// because it takes too long.
     pub(crate) compares_states: bool,
@@ -199,7 +198,7 @@ impl Checks {
         }
         let request = InternalRaftRequest::decode(entry.data.clone());
         if let Some(id) = request.as_ref().ok().and_then(|of| of.header.as_ref()).map(|of| of.id) {
-            let is_first = self.requests.insert(id) || self.unbound.contains(&id);
+            let is_first = self.requests.insert(id);
             assert!(is_first, "a request is applied twice: {id:x}, index {}", entry.index);
         }
         if error.is_some() {
@@ -262,9 +261,12 @@ impl Checks {
     }
 
     /// Checks the checksum of member `id`'s state at `index` against the other members.
-    pub(crate) fn state(&mut self, id: u64, index: u64, sum: u64) {
+    pub(crate) fn state(&mut self, id: u64, index: u64, sum: Checksum) {
         let first = *self.states.entry(index).or_insert(sum);
-        assert_eq!(first, sum, "states differ: member {id}, index {index}");
+        assert_eq!(first.state, sum.state, "states differ: member {id}, index {index}");
+        if first.empty_store != sum.empty_store {
+            Exemption::HashOfEmptyStore.count();
+        }
     }
 
     /// Checks the hash that member `id` computed for a compaction against the other members.

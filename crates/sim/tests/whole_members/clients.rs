@@ -1,18 +1,61 @@
 //! Individual client requests. Each request runs as a task on a member's network thread, and is cancelled when that
 //! member stops.
 
+use std::cell::Cell;
+use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use etched_apply::response::Outcome;
 use etched_consensus::ConfChange;
 use etched_member::leases::stream::Renewals;
 use etched_member::raft::interface::event::{Event, Waiter};
+use etched_member::state::member::MemberState;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
+use crate::exemptions::Exemption;
 use crate::host::Running;
 use crate::requests::LEASES;
 use crate::world::World;
+
+/// A client that must finish its work. Its task returns the reason if it fails.
+pub(crate) struct Client {
+    pub(crate) member_id: u64,
+    task: JoinHandle<Result<(), String>>,
+    installs_snapshot: Rc<Cell<bool>>,
+}
+
+pub(crate) fn spawn<F>(up: &Running, client: impl FnOnce(Arc<MemberState>) -> F) -> Client
+where
+    F: Future<Output = Result<(), String>> + 'static,
+{
+    Client {
+        member_id: up.member.state.member_id,
+        task: up.tasks.spawn_local(client(Arc::clone(&up.member.state))),
+        installs_snapshot: Rc::clone(&up.installs_snapshot),
+    }
+}
+
+/// Whether a client has ended.
+///
+/// # Panics
+/// Panics if the client has failed, or its member has stopped.
+pub(crate) fn has_ended(client: &mut Client) -> bool {
+    let polled = Pin::new(&mut client.task).poll(&mut Context::from_waker(Waker::noop()));
+    let Poll::Ready(ended) = polled else { return false };
+    match ended {
+        Ok(Ok(())) => {}
+        Err(error) if error.is_cancelled() && client.installs_snapshot.get() => {
+            Exemption::RequestEndedBySnapshot.count();
+        }
+        Ok(Err(failure)) => panic!("{failure}"),
+        Err(error) => panic!("a client does not finish: member {}: {error}", client.member_id),
+    }
+    true
+}
 
 impl Running {
     /// Proposes an entry without validation, so it may be a request that the API would reject.

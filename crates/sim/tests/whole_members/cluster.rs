@@ -13,6 +13,7 @@ use etched_watch::Budget;
 use tokio::runtime::Runtime;
 
 use crate::checks::Outcome;
+use crate::exemptions::Exemption;
 use crate::host::{Failed, Host, Running, cluster_member};
 use crate::links::Call;
 use crate::plan::{Action, Kind};
@@ -372,7 +373,7 @@ impl<'r> Cluster<'r> {
             cluster.is_well(began) || has_waited && cluster.has_lost_quorum()
         });
         if !self.is_well(began) {
-            println!("a removed member took the quorum with it");
+            Exemption::QuorumLostWithRemovedLeader.count();
             return Recovery::QuorumLost;
         }
         for host in &self.hosts {

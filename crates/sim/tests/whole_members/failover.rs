@@ -12,8 +12,8 @@ use etched_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::time::{Instant, sleep};
 
+use crate::clients::{has_ended, spawn};
 use crate::cluster::Cluster;
-use crate::progress::{has_ended, spawn};
 
 /// Kills `kills` leaders in a row, each as soon as it is elected, while clients use the other members.
 pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
@@ -37,7 +37,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, kills: usize, rng: &mut Rng) {
         // Followers cannot notice the loss of a leader that they have not heard from yet.
         (0..=cluster.world.distance + rng.below_u64(3)).for_each(|_| cluster.step());
         let at = cluster.leader().expect("it was just elected").member.state.member_id as usize - 1;
-        clients.retain_mut(|client| !has_ended(client));
+        clients.retain_mut(|client| !has_ended(client) && client.member_id != cluster.hosts[at].id);
         cluster.hosts[at].crash(0, &cluster.world);
     }
     cluster.run_until(limit + 2 * bound, "a client hangs", |_| {

@@ -13,8 +13,9 @@ use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::{self as pb, InternalRaftRequest};
 use prost::Message;
 
+use crate::clients::{has_ended, spawn};
 use crate::cluster::Cluster;
-use crate::progress::{disarm, has_ended, spawn};
+use crate::progress::disarm;
 
 const VOLUME_BYTES: u64 = 14 << 20;
 const LEASE: i64 = 300;

@@ -4,9 +4,11 @@
 //! it has work and is not waiting for a disk. The WAL thread and the flusher wait out the disk delay before their turn,
 //! so their results are delayed. Every other thread waits after a turn in which it used a disk.
 
+use std::cell::Cell;
 use std::future::Future as _;
 use std::path::Path;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
@@ -32,6 +34,7 @@ use tokio::sync::watch;
 use tokio::task::LocalSet;
 
 use crate::cluster::has_left;
+use crate::exemptions::Exemption;
 use crate::links::{Call, Link, Outbox};
 use crate::snapshots::{self, Body};
 use crate::state;
@@ -65,6 +68,11 @@ pub(crate) fn cluster_member(id: u64, is_learner: bool) -> ClusterMember {
 /// Returns the id of the member with this peer URL.
 pub(crate) fn member_id(url: &str) -> u64 {
     url.strip_prefix(URL_PREFIX).and_then(|id| id.parse().ok()).expect("the URL of a member")
+}
+
+/// Returns whether a full disk caused this error. Startup passes on only the text of its errors.
+fn is_no_space(error: &Failed) -> bool {
+    error.to_string().contains(&std::io::Error::from_raw_os_error(libc::ENOSPC).to_string())
 }
 
 /// The time that a machine's disks need to complete the I/O of one turn.
@@ -103,6 +111,8 @@ pub(crate) struct Running {
     pub(crate) member: Member,
     /// The number of times that this machine has started a member, including this run.
     pub(crate) life: u64,
+    /// Set when this run ends in order to install a snapshot.
+    pub(crate) installs_snapshot: Rc<Cell<bool>>,
     /// For each thread in [`THREADS`]: the disk that the thread is waiting for, and when the wait began.
     waits: [Option<(Wait, Duration)>; THREADS.len()],
     pub(crate) outbox: Outbox,
@@ -205,6 +215,7 @@ impl Host {
             tasks_woken: Arc::new(Woken(AtomicBool::new(true))),
             member,
             life: self.lives,
+            installs_snapshot: Rc::default(),
             waits: Default::default(),
             outbox,
             snapshots_sent: Vec::new(),
@@ -212,9 +223,12 @@ impl Host {
         })
     }
 
-    /// Handles a member's failure, which is acceptable only if its disk has crashed or is full.
+    /// Handles a member's failure, which is acceptable only if its disk has crashed or has refused a write.
     pub(crate) fn failed(&mut self, what: &str, error: &Failed, world: &mut World) {
-        assert!(self.disk.has_crashed() || self.log_is_full, "{what}: member {}: {error}", self.id);
+        if !self.disk.has_crashed() {
+            assert!(self.log_is_full && is_no_space(error), "{what}: member {}: {error}", self.id);
+            Exemption::ExitOnFullWal.count();
+        }
         self.crash(world.rng(self.id).next_u64(), world);
     }
 
@@ -257,7 +271,7 @@ impl Host {
                 Err(error) if body.index > mark.index && error.to_string().contains(IS_AHEAD) => {
                     return;
                 }
-                Err(_) if member.internals().storage.available_bytes() < 1 << 30 => return,
+                Err(error) if is_no_space(&error) => return Exemption::NoSpaceForSnapshot.count(),
                 Err(error) => return self.failed("it does not take a snapshot", &error, world),
             }
         }
@@ -283,7 +297,8 @@ impl Host {
 
     /// Restarts the member within the same process, to install a received snapshot.
     fn restart_on_snapshot(&mut self, world: &mut World) -> Result<(), Failed> {
-        let Running { tasks, member, .. } = self.up.take().expect("it runs");
+        let Running { tasks, member, installs_snapshot, .. } = self.up.take().expect("it runs");
+        installs_snapshot.set(true);
         let received = member.state.peers.take_received_snapshots();
         drop(tasks);
         member.stop()?;

@@ -9,7 +9,7 @@ use etched_member::peers::links::calls::{ChunkReceiver, PeerHttp, ResponseFuture
 use etched_member::peers::links::network::Network;
 use etched_member::peers::send_snapshot::announced_mark;
 use etched_member::raft::interface::event::Event;
-use etched_proto::etcdserverpb::{InternalRaftRequest, LeaseKeepAliveRequest};
+use etched_proto::etcdserverpb::LeaseKeepAliveRequest;
 use etched_proto::raftpb::{Message, MessageType};
 use etched_sim::network::Packet;
 use etched_storage::View;
@@ -128,12 +128,6 @@ impl Running {
         }
         if world.is_narrow(message.from(), to) && message.encoded_len() > NARROW_BYTES {
             return;
-        }
-        if message.r#type() == MessageType::MsgProp && message.term() == 0 {
-            let requests =
-                message.entries.iter().map(|entry| InternalRaftRequest::decode(entry.data()));
-            let headers = requests.filter_map(|request| request.ok()?.header);
-            world.checks().unbound.extend(headers.map(|header| header.id));
         }
         let packet = Packet { message, state: None };
         let takes = world.distance.saturating_sub(1);

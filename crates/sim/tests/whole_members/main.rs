@@ -14,6 +14,7 @@ mod api;
 mod checks;
 mod clients;
 mod cluster;
+mod exemptions;
 mod failover;
 mod faults;
 mod full_volume;
@@ -76,11 +77,19 @@ fn simulated_members_stay_equal_whatever_breaks() {
     let began = Instant::now();
     let mut count = 0;
     let mut all = Outcome::default();
-    seeds::run_in_parallel(seeds::selected(FIXED_SEEDS, REGRESSION_SEEDS), run, |outcome| {
-        count += 1;
-        all.add(&outcome);
-    });
-    println!("{count} seeds in {:?}: {all:?}", began.elapsed());
+    let mut usage = exemptions::Usage::default();
+    let seeds = seeds::selected(FIXED_SEEDS, REGRESSION_SEEDS);
+    seeds::run_in_parallel(
+        seeds,
+        |seed| (run(seed), exemptions::take()),
+        |(outcome, counts)| {
+            count += 1;
+            all.add(&outcome);
+            usage.add(&counts);
+        },
+    );
+    print!("{count} seeds in {:?}: {all:?}\n{}", began.elapsed(), usage.summary());
+    usage.check();
     if count >= FIXED_SEEDS {
         check_enough_happens(&all);
     }

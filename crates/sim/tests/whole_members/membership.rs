@@ -9,6 +9,7 @@ use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
 
 use crate::cluster::{Cluster, Recovery, has_left, is_voter, with_clock};
+use crate::exemptions;
 use crate::host::cluster_member;
 use crate::plan::{Action, Kind};
 use crate::world::{HEARTBEAT_STEPS, World};
@@ -25,6 +26,7 @@ const STEPS: u64 = 150;
 
 #[test]
 fn simulated_clusters_outlast_the_loss_of_members() {
+    let mut usage = exemptions::Usage::default();
     for seed in crate::seeds::selected(FIXED_SEEDS, REGRESSION_SEEDS) {
         println!("ETCHED_SEED={seed}");
         with_clock(|runtime| {
@@ -49,7 +51,10 @@ fn simulated_clusters_outlast_the_loss_of_members() {
                 force_one(&mut cluster, &mut rng);
             }
         });
+        usage.add(&exemptions::take());
     }
+    print!("{}", usage.summary());
+    usage.check();
 }
 
 fn world(seed: u64, rng: &mut Rng) -> World {

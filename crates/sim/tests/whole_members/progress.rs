@@ -22,10 +22,11 @@ use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{self as pb, InternalRaftRequest};
 use etched_watch::{Limits, Stream};
 use prost::Message as _;
-use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::clients::{has_ended, spawn};
 use crate::cluster::{Cluster, HANGS, is_voter};
+use crate::exemptions::Exemption;
 use crate::full_volume;
 use crate::host::{Delays, Running};
 use crate::links::NARROW_BYTES;
@@ -101,9 +102,6 @@ impl Bounds {
         Ok(result.ok())
     }
 }
-
-/// A client task, which returns the reason if it fails.
-pub(crate) type Client = JoinHandle<Result<(), String>>;
 
 pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     prepare(cluster);
@@ -297,29 +295,6 @@ fn grant_leases(cluster: &mut Cluster<'_>) {
     });
 }
 
-pub(crate) fn spawn<F>(up: &Running, client: impl FnOnce(Arc<MemberState>) -> F) -> Client
-where
-    F: Future<Output = Result<(), String>> + 'static,
-{
-    up.tasks.spawn_local(client(Arc::clone(&up.member.state)))
-}
-
-/// Whether a client has ended.
-///
-/// # Panics
-/// Panics if the client has failed.
-pub(crate) fn has_ended(client: &mut Client) -> bool {
-    let polled = std::pin::Pin::new(client).poll(&mut Context::from_waker(Waker::noop()));
-    let std::task::Poll::Ready(ended) = polled else { return false };
-    match ended {
-        Ok(Ok(())) => true,
-        // The client was cancelled because its member restarted to install a snapshot.
-        Err(error) if error.is_cancelled() => true,
-        Ok(Err(failure)) => panic!("{failure}"),
-        Err(error) => panic!("{error}"),
-    }
-}
-
 /// Opens a watch with `prev_kv`, as Kubernetes does. This forces the apply thread to read each key's previous value.
 fn watch(up: &Running) -> Stream {
     let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 2 << 20, group: 0 };
@@ -365,10 +340,15 @@ async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
 async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), String> {
     let observer = &bounds.observer;
     let ttl = Duration::from_secs(KEPT_TTL as u64);
-    // Renewing a lease that has a checkpoint waits for the disk, so late renewals count as a failure only if the TTL is
-    // too short for checkpoints. The wait is acceptable, because in a real cluster a checkpointed lease lasts for
-    // minutes.
-    let gives_up = member.config.lease_checkpoint_interval >= ttl;
+    // The product checkpoints only leases that last for minutes, which can afford to wait for a disk.
+    let has_checkpoints = member.config.lease_checkpoint_interval < ttl;
+    let has_slow_disk = !matches!(
+        bounds.fault,
+        Fault::None
+            | Fault::StarvedLeader
+            | Fault::LeaderLosesLargeMessages
+            | Fault::HangingFollower
+    );
     let began = observer.now();
     // When each lease was last renewed.
     let mut renewed: BTreeMap<i64, Duration> = KEPT.map(|id| (id, began)).collect();
@@ -377,11 +357,12 @@ async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), Stri
     let mut responses = Vec::new();
     while bounds.goes_on() {
         let now = observer.now();
-        if let Some((id, at)) = renewed.iter().find(|(_, at)| gives_up && now > **at + ttl) {
-            return Err(format!(
-                "a client gives its lease up: {:?}, {id} since {at:?}",
-                bounds.fault
-            ));
+        if let Some((id, at)) = renewed.iter().find(|(_, at)| now > **at + ttl) {
+            if !(has_checkpoints && has_slow_disk) {
+                let fault = bounds.fault;
+                return Err(format!("a client gives its lease up: {fault:?}, {id} since {at:?}"));
+            }
+            Exemption::LateCheckpointedRenewal.count();
         }
         let mut ids: Vec<i64> =
             expire_at.take_if(|at| *at <= now).into_iter().flat_map(|_| EXPIRING).collect();

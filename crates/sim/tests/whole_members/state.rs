@@ -7,12 +7,20 @@ use etched_mvcc::KvHash;
 use crate::host::{Failed, Member};
 use crate::sum::Sum;
 
-/// Returns a checksum that must be equal on all members at the same index.
-pub(crate) fn sum(member: &Member) -> Result<u64, Failed> {
+/// A member's state at one index.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Checksum {
+    /// Equal on all members.
+    pub(crate) state: u64,
+    /// The hash of a store without live keys. As in etcd, it depends on the progress of the last compaction.
+    pub(crate) empty_store: Option<u32>,
+}
+
+pub(crate) fn sum(member: &Member) -> Result<Checksum, Failed> {
     let state = &member.state;
     let now = state.reader.hash_now(&|| true)?.expect("nothing cuts it short");
     let KvHash { hash, revision, compact_revision } = now.hash;
-    // If there are no live keys, etcd's hash depends on the progress of the last compaction, so ignore it.
+    let empty_store = (!now.has_live_keys).then_some(hash);
     let hash = if now.has_live_keys { hash } else { 0 };
     let mut sum = Sum::new(&[u64::from(hash), revision as u64, compact_revision as u64]);
     let lessor = state.lessor();
@@ -24,5 +32,5 @@ pub(crate) fn sum(member: &Member) -> Result<u64, Failed> {
     }
     sum.number(state.auth.revision()).number(u64::from(state.auth.is_enabled()));
     sum.text(&*state.cluster()).text(&member.node().conf_state());
-    Ok(sum.value())
+    Ok(Checksum { state: sum.value(), empty_store })
 }

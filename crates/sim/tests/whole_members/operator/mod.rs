@@ -15,6 +15,7 @@ use etched_fuzz::Rng;
 use tokio::task::LocalSet;
 
 use crate::cluster::with_clock;
+use crate::exemptions;
 use procedures::{PROCEDURES, Procedure, perform};
 use site::Site;
 
@@ -50,7 +51,7 @@ fn procedures(seed: u64, rng: &mut Rng) -> Vec<Procedure> {
     chosen
 }
 
-fn run(seed: u64) {
+fn run(seed: u64) -> exemptions::Counts {
     let script = async {
         let mut site = Site::new(seed).await;
         for procedure in procedures(seed, &mut site.rng) {
@@ -60,11 +61,16 @@ fn run(seed: u64) {
         }
     };
     with_clock(|runtime| LocalSet::new().block_on(runtime, script));
+    exemptions::take()
 }
 
 #[test]
 fn simulated_operators_lose_nothing() {
+    let mut usage = exemptions::Usage::default();
     for seed in crate::seeds::selected(FIXED_SEEDS, REGRESSION_SEEDS) {
-        assert!(std::thread::spawn(move || run(seed)).join().is_ok(), "ETCHED_SEED={seed} fails");
+        let ended = std::thread::spawn(move || run(seed)).join();
+        usage.add(&ended.unwrap_or_else(|_| panic!("ETCHED_SEED={seed} fails")));
     }
+    print!("{}", usage.summary());
+    usage.check();
 }

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use super::clients::{has, put};
 use super::site::{Site, id_at, initial};
+use crate::exemptions::Exemption;
 use crate::snapshots;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -312,6 +313,9 @@ async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
     site.start(at);
     if !site.serves_soon(at).await {
         assert!(!site.auto_join || site.has_lost_volume, "m{at} is not replaced");
+        if site.auto_join {
+            Exemption::ManualReplacement.count();
+        }
         site.remove(at, through).await;
         site.add(at, through).await;
     }
@@ -323,6 +327,9 @@ async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
 async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
     stop_all_at_rest(site, order).await;
     site.record.borrow_mut().is_suspended = !site.auto_join;
+    if !site.auto_join {
+        Exemption::WipedMembersFormCluster.count();
+    }
     configure_new(site, &site.machines[0].config.initial_cluster_token.clone());
     order[1..].iter().for_each(|at| site.machines[*at].disk = SimDisk::new());
     site.start_each(&order[1..]).await;

@@ -1,0 +1,173 @@
+//! The only table of exemptions: outcomes that the simulations accept although they fall short of a guarantee.
+//!
+//! ```text
+//! a check ──Exemption::count──> this thread's counters ──take, after each seed──> Usage ──check──> rates
+//! ```
+//! A check counts an exemption only when it would otherwise fail. Each exemption names the section of the manual that
+//! tells users about it. Its maximum rate keeps it from hiding a bug that makes a rare outcome common.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// An accepted outcome. Each has a row in [`TABLE`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exemption {
+    /// A member exits or does not start, with the error of a full WAL disk.
+    ExitOnFullWal,
+    /// A member rejects a snapshot, with the error of a full disk.
+    NoSpaceForSnapshot,
+    /// A request fails because its member installs a snapshot.
+    RequestEndedBySnapshot,
+    /// Members without live keys have different hashes.
+    HashOfEmptyStore,
+    /// A renewal is late because it waits for the disk to clear the lease's checkpoint.
+    LateCheckpointedRenewal,
+    /// A leader crashes after storing its own removal, and the other voters have no quorum without it.
+    QuorumLostWithRemovedLeader,
+    /// The same outcome, when an operator procedure aims for it in order to try the remedy.
+    QuorumLostOnPurpose,
+    /// `--force-new-cluster` drops acknowledged writes that the survivor does not know to be committed.
+    WritesLostByForce,
+    /// Old members undo the second restore of one snapshot with one token.
+    RepeatedRestoreUndone,
+    /// `AutoJoin` does not replace another lost volume on the same day.
+    ManualReplacement,
+    /// A wiped member that was removed, and whose flags name no peer, serves an empty database.
+    WipedMemberServesAlone,
+    /// Without `AutoJoin`, a majority of wiped members forms a second cluster, whose writes are lost.
+    WipedMembersFormCluster,
+    /// Soon after a start, a member whose leases differ is not repaired.
+    DifferentLeasesTolerated,
+}
+
+/// An exemption, the section of `docs` that describes it, and the highest percentage of seeds that may use it.
+type Row = (Exemption, &'static str, u64);
+
+const TABLE: &[Row] = &[
+    (Exemption::ExitOnFullWal, "TROUBLESHOOTING.md#the-disk-is-full", 5),
+    (Exemption::NoSpaceForSnapshot, "TROUBLESHOOTING.md#one-member-is-full", 5),
+    (Exemption::RequestEndedBySnapshot, "FAILOVER.md#leader-failure", 5),
+    (Exemption::HashOfEmptyStore, "COMPAT.md#clusters", 5),
+    (Exemption::LateCheckpointedRenewal, "COMPAT.md#leases-locks-and-elections", 10),
+    (Exemption::QuorumLostWithRemovedLeader, "RELIABILITY.md#known-gaps", 5),
+    (Exemption::QuorumLostOnPurpose, "RESTORE.md#the-quorum-is-lost-for-good", 40),
+    (Exemption::WritesLostByForce, "RESTORE.md#recover-the-remaining-data", 2),
+    (Exemption::RepeatedRestoreUndone, "RESTORE.md#without-the-folder", 35),
+    (Exemption::ManualReplacement, "REPAIR.md#lost-volumes", 8),
+    (Exemption::WipedMemberServesAlone, "REPAIR.md#limits-of-detection", 5),
+    (Exemption::WipedMembersFormCluster, "REPAIR.md#undetected-volume-loss", 25),
+    (Exemption::DifferentLeasesTolerated, "REPAIR.md#limits-of-detection", 20),
+];
+
+/// The number of seeds by which a run may exceed a maximum rate, so that a short run does not fail by chance.
+const TOLERATED_SEEDS: u64 = 4;
+
+/// Counts by name.
+pub(crate) type Counts = BTreeMap<String, u64>;
+
+thread_local! {
+    static COUNTS: RefCell<Counts> = RefCell::default();
+}
+
+impl Exemption {
+    /// Records one use by the seed that runs on this thread.
+    pub(crate) fn count(self) {
+        assert!(TABLE.iter().any(|row| row.0 == self), "{self:?} has no row in the table");
+        COUNTS.with_borrow_mut(|counts| *counts.entry(self.name()).or_default() += 1);
+    }
+
+    /// Returns how often this thread has used the exemption since the last [`take`].
+    pub(crate) fn uses(self) -> u64 {
+        COUNTS.with_borrow(|counts| counts.get(&self.name()).copied().unwrap_or_default())
+    }
+
+    fn name(self) -> String {
+        format!("{self:?}")
+    }
+}
+
+/// Returns and resets this thread's counters. Call it at the end of a seed, on the thread that ran the seed.
+pub(crate) fn take() -> Counts {
+    COUNTS.take()
+}
+
+/// How many seeds of a run have used each exemption.
+#[derive(Debug, Default)]
+pub(crate) struct Usage {
+    seeds: u64,
+    users: Counts,
+}
+
+impl Usage {
+    /// Adds the counters of one seed. Names that are not exemptions are ignored.
+    pub(crate) fn add(&mut self, counts: &Counts) {
+        self.seeds += 1;
+        for name in TABLE.iter().map(|row| row.0.name()).filter(|name| counts.contains_key(name)) {
+            *self.users.entry(name).or_default() += 1;
+        }
+    }
+
+    /// Returns a line for each exemption that was used.
+    pub(crate) fn summary(&self) -> String {
+        let line = |((exemption, _, percent_max), users): (Row, u64)| {
+            let percent = 100.0 * users as f64 / self.seeds as f64;
+            format!(
+                "  exemption {exemption:?}: {percent:.1} % of seeds (at most {percent_max} %)\n"
+            )
+        };
+        self.used().map(line).collect()
+    }
+
+    /// # Panics
+    /// Panics if an exemption exceeds its maximum rate.
+    pub(crate) fn check(&self) {
+        for ((exemption, manual, percent_max), users) in self.used() {
+            assert!(
+                users <= self.seeds * percent_max / 100 + TOLERATED_SEEDS,
+                "{users} of {} seeds need {exemption:?} (docs/{manual}), but at most {percent_max} % may",
+                self.seeds
+            );
+        }
+    }
+
+    fn used(&self) -> impl Iterator<Item = (Row, u64)> {
+        TABLE.iter().filter_map(|row| Some((*row, *self.users.get(&row.0.name())?)))
+    }
+}
+
+/// Returns the anchor of a Markdown heading, or `None` for any other line.
+fn anchor(line: &str) -> Option<String> {
+    let heading = line.strip_prefix('#')?.trim_start_matches('#').trim().replace(' ', "-");
+    Some(heading.to_lowercase().replace(|sign: char| !sign.is_alphanumeric() && sign != '-', ""))
+}
+
+#[test]
+fn every_exemption_names_a_heading_of_the_manual() {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+    for (exemption, manual, _) in TABLE {
+        let (page, heading) = manual.split_once('#').unwrap();
+        let text = std::fs::read_to_string(docs.join(page)).unwrap();
+        let exists = text.lines().filter_map(anchor).any(|anchor| anchor == heading);
+        assert!(exists, "{exemption:?}: docs/{page} has no heading {heading}");
+    }
+}
+
+#[test]
+fn a_run_fails_only_if_too_many_seeds_use_an_exemption() {
+    let (exemption, _, percent_max) = TABLE[0];
+    let passes = |users: u64| {
+        let mut usage = Usage::default();
+        for seed in 0..1000 {
+            if seed < users {
+                exemption.count();
+                exemption.count();
+                assert_eq!(exemption.uses(), 2);
+            }
+            usage.add(&take());
+        }
+        std::panic::catch_unwind(|| usage.check()).is_ok()
+    };
+    assert!(passes(10 * percent_max + TOLERATED_SEEDS));
+    assert!(!passes(10 * percent_max + TOLERATED_SEEDS + 1));
+}
