@@ -32,6 +32,8 @@ SIMULATIONS = {
     "operator": "simulated_operators_lose_nothing",
     "api": "simulated_clients_get_what_is_promised",
 }
+# The explicit scenarios that run with the fixed seeds of a simulation, by the start of their names.
+SCENARIOS = {"members": "scenarios::", "membership": "scenarios::", "operator": "operator::scenarios::"}
 # Without `--gate`, a finder tries the seeds from 1 to this one.
 SEEDS_MAX = {"membership": 1000, "members": 300, "operator": 100, "api": 3000, "robust": 30}
 # These suites can also fail by chance. So their failure counts only if its output has the text `says`.
@@ -136,6 +138,9 @@ def failure(programs: Programs, finder: str, bug: str, seed: int | None) -> str 
     if is_rust(finder):
         program, test, folder = programs.tests[SIMULATIONS.get(finder, finder)]
         command = [program, "--exact", test]
+        if seed is None and finder in SCENARIOS:
+            command += [name for owner, name, _ in programs.tests.values()
+                        if owner == program and name.startswith(SCENARIOS[finder])]
     elif finder == "robust" and seed is not None:
         command = ["./run", f"--seed={seed}", "--rounds=1", "robust"]
     else:
@@ -150,7 +155,7 @@ def find(programs: Programs, finder: str, bug: dict[str, Any], as_gate: bool) ->
     """How a finder has found a bug. A finder that also fails without the bug ends the run."""
     began = time.monotonic()
     seeds = range(1, SEEDS_MAX[finder] + 1) if finder in SEEDS_MAX and not as_gate else range(0)
-    # Without a seed, a simulation runs its fixed seeds, which reach cases that are too rare for the range.
+    # Without a seed, a simulation runs its fixed seeds and scenarios, which reach cases that are too rare for the range.
     for seed in [*seeds, None]:
         output = failure(programs, finder, bug["name"], seed)
         if output is None or (finder in SUITES and bug["says"] not in output):

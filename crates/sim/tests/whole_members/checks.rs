@@ -1,4 +1,5 @@
-//! The invariants of every run, and two simple models: the history of all keys, and the minimum lifetimes of leases.
+//! The first kind of check: safety, which holds at every step, whatever the faults and settings. It uses two simple
+//! models: the history of all keys, and the minimum lifetimes of leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,6 +39,10 @@ pub(crate) struct Outcome {
     pub(crate) progress: u64,
     /// Watches that were canceled by a compaction.
     pub(crate) canceled: u64,
+    /// Watch streams that were closed when authentication was enabled.
+    pub(crate) closed: u64,
+    /// Entries with lease checkpoints.
+    pub(crate) checkpoints: u64,
     pub(crate) compactions: u64,
     /// Crashes of all kinds.
     pub(crate) crashes: u64,
@@ -59,6 +64,8 @@ pub(crate) struct Outcome {
     pub(crate) repairs: u64,
     /// Membership changes.
     pub(crate) changes: u64,
+    /// Starts with `--force-new-cluster`.
+    pub(crate) forced: u64,
     /// Injected faults that made a disk slow, hung or full.
     pub(crate) disk_faults: u64,
     /// Requests that had to complete within a time limit.
@@ -79,6 +86,8 @@ impl Outcome {
         self.events += other.events;
         self.progress += other.progress;
         self.canceled += other.canceled;
+        self.closed += other.closed;
+        self.checkpoints += other.checkpoints;
         self.compactions += other.compactions;
         self.crashes += other.crashes;
         self.interrupted += other.interrupted;
@@ -92,6 +101,7 @@ impl Outcome {
         self.defragmentations += other.defragmentations;
         self.repairs += other.repairs;
         self.changes += other.changes;
+        self.forced += other.forced;
         self.disk_faults += other.disk_faults;
         self.timed += other.timed;
     }
@@ -205,6 +215,7 @@ impl Checks {
             return;
         }
         let request = request.expect("a request");
+        self.outcome.checkpoints += u64::from(request.lease_checkpoint.is_some());
         if let Some(compaction) = request.compaction {
             self.compacted = compaction.revision;
             self.outcome.compactions += 1;
@@ -230,6 +241,14 @@ impl Checks {
             };
             self.outcome.expired += u64::from(has_expired);
         }
+    }
+
+    /// Forgets the entries after `index` and the revisions after `revision`, which a forced cluster replaces.
+    pub(crate) fn forget_after(&mut self, index: u64, revision: i64) {
+        self.effects.retain(|at, _| *at <= index);
+        self.states.retain(|at, _| *at <= index);
+        self.history.retain(|at, _| *at <= revision);
+        self.seen = self.seen.min(revision);
     }
 
     /// Records that a client sends a renewal.

@@ -1,4 +1,4 @@
-//! A cluster with its clients. Runs a seed's actions, heals all faults, and checks that the cluster recovers.
+//! A cluster with its clients. Advances it step by step, and performs a seed's actions.
 
 use std::time::Duration;
 
@@ -8,39 +8,23 @@ use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
 use etched_member::raft::interface::event::Event;
 use etched_proto::etcdserverpb as pb;
-use etched_sim::network::FaultRates;
 use etched_watch::Budget;
 use tokio::runtime::Runtime;
 
-use crate::checks::Outcome;
-use crate::exemptions::Exemption;
 use crate::host::{Failed, Host, Running, cluster_member};
-use crate::links::Call;
+use crate::links::{Call, NARROW_BYTES};
 use crate::plan::{Action, Kind};
 use crate::watches::Watch;
-use crate::world::{HEARTBEAT_STEPS, World};
-use crate::{progress, repair, requests, state};
+use crate::world::{RemovalFaults, STARVED_STEPS, World};
+use crate::{branches, repair, requests};
 
 /// Maximum number of members, including those that have left.
 const HOSTS_MAX: usize = 6;
-/// How many election timeouts the cluster may take to recover after all faults are healed, in addition to the time that
-/// its leases need to expire.
-const CALM_ELECTIONS: u32 = 60;
 /// How many steps a removed member may keep running after another member learns of the removal.
 const LIVES_ON: u64 = 40;
 const WATCHES_MAX: usize = 6;
 /// The delay of a disk that hangs until it is repaired.
 pub(crate) const HANGS: Duration = Duration::from_hours(1);
-
-/// The state of a cluster after all faults are healed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[must_use]
-pub(crate) enum Recovery {
-    Complete,
-    /// A leader crashed after it had stored its own removal, and the other voters need its vote to learn of that
-    /// removal. As in etcd, the member refuses to start and the cluster stays without a leader. See decision 0074.
-    QuorumLost,
-}
 
 /// The machines and the clients.
 pub(crate) struct Cluster<'r> {
@@ -54,31 +38,9 @@ pub(crate) struct Cluster<'r> {
     runtime: &'r Runtime,
 }
 
-/// Runs `actions` on the cluster for `seed`.
-///
-/// # Panics
-/// Panics if an invariant is violated.
-pub(crate) fn run(seed: u64, actions: &[Action]) -> Outcome {
-    with_clock(|runtime| {
-        let mut rng = Rng::new(!seed);
-        let founders = rng.pick(&[1, 1, 2, 3, 3, 3, 3]);
-        let mut cluster = Cluster::new(World::new(seed, &mut rng), founders, runtime);
-        for action in actions {
-            while cluster.world.step < action.step {
-                cluster.step();
-            }
-            cluster.act(action);
-        }
-        if cluster.recover() == Recovery::Complete {
-            cluster.check_watches();
-            progress::check(&mut cluster, &mut rng);
-        }
-        cluster.world.checks().outcome
-    })
-}
-
 /// Runs `work` with a paused clock, which advances only when a cluster on this runtime takes a step.
 pub(crate) fn with_clock<T>(work: impl FnOnce(&Runtime) -> T) -> T {
+    branches::listen();
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.expect("a runtime without network");
@@ -100,10 +62,11 @@ impl<'r> Cluster<'r> {
         self.runtime.block_on(async { tokio::time::sleep(time).await });
         self.world.step += 1;
         self.world.draws = 0;
+        let before = self.world.removal_faults.map(|faults| (faults, self.removals()));
         self.end_removed();
         for id in &self.world.starved {
-            let period = u64::from(4 * HEARTBEAT_STEPS);
-            self.hosts[*id as usize - 1].sleeps_until = self.world.step.next_multiple_of(period);
+            self.hosts[*id as usize - 1].sleeps_until =
+                self.world.step.next_multiple_of(STARVED_STEPS.into());
         }
         self.respond_to_probes();
         self.deliver(self.world.step);
@@ -119,7 +82,32 @@ impl<'r> Cluster<'r> {
                 break;
             }
         }
+        if let Some((faults, before)) = before {
+            self.disturb_removals(faults, before);
+        }
         self.drop_watches();
+    }
+
+    /// Counts the members that have applied their own removal, and those whose removal another voter has applied.
+    fn removals(&self) -> [usize; 2] {
+        [
+            self.running().filter(|up| has_left(up, up.member.state.member_id)).count(),
+            self.hosts.iter().filter(|host| host.leaves_at < u64::MAX).count(),
+        ]
+    }
+
+    /// Injects `faults` if a removal has advanced since [`Self::removals`] returned `before`.
+    fn disturb_removals(&mut self, faults: RemovalFaults, before: [usize; 2]) {
+        let [aware, leaving] = self.removals();
+        let mut rng = self.world.rng(0);
+        if aware > before[0] && rng.chance(faults.loss) {
+            self.world.network.clear();
+        }
+        for host in self.hosts.iter_mut().filter(|host| leaving > before[1] && host.up.is_some()) {
+            if rng.chance(faults.crash) {
+                host.crash(rng.next_u64(), &self.world);
+            }
+        }
     }
 
     fn respond_to_probes(&mut self) {
@@ -195,6 +183,13 @@ impl<'r> Cluster<'r> {
         }
     }
 
+    pub(crate) fn run_for(&mut self, time: Duration) {
+        let until = self.world.now() + time;
+        while self.world.now() < until {
+            self.step();
+        }
+    }
+
     /// Stops each removed member shortly after a voter that is connected to it has applied the removal.
     fn end_removed(&mut self) {
         let step = self.world.step;
@@ -250,9 +245,12 @@ impl<'r> Cluster<'r> {
                 self.world.network.partition(&ids, &mut rng);
                 self.world.checks().outcome.partitions += 1;
             }
-            Kind::KillLeader | Kind::Refuse => self.disturb_leader(action.kind, &mut rng),
+            Kind::KillLeader | Kind::Refuse | Kind::Starve | Kind::LoseLargeMessages => {
+                self.disturb_leader(action.kind, &mut rng)
+            }
             Kind::Repair => repair::replace_store(self, at, &mut rng),
-            Kind::Heal => world.network.heal(),
+            Kind::Heal => world.heal(),
+            Kind::RemoveVoter => self.remove_voter(at, &mut rng),
             Kind::ChangeMember => self.change_member(at, &mut rng),
             Kind::Watch => self.watch(at, &mut rng),
             Kind::Receive => self.receive_events(&mut rng),
@@ -273,16 +271,23 @@ impl<'r> Cluster<'r> {
 
     fn disturb_leader(&mut self, kind: Kind, rng: &mut Rng) {
         let Some(leader) = self.leader().map(|up| up.member.state.member_id) else { return };
-        if kind == Kind::KillLeader {
-            return self.hosts[leader as usize - 1].crash(0, &self.world);
-        }
-        for up in self.running().filter(|up| up.member.state.member_id != leader) {
-            let event = if rng.chance(60) { Event::Down } else { Event::Connected };
-            up.member.state.raft.send(event(leader));
+        match kind {
+            Kind::KillLeader => self.hosts[leader as usize - 1].crash(0, &self.world),
+            Kind::Starve => self.world.starved.push(leader),
+            Kind::LoseLargeMessages => {
+                self.world.narrow.push(leader);
+                self.put_large();
+            }
+            _ => {
+                for up in self.running().filter(|up| up.member.state.member_id != leader) {
+                    let event = if rng.chance(60) { Event::Down } else { Event::Connected };
+                    up.member.state.raft.send(event(leader));
+                }
+            }
         }
     }
 
-    fn start_one(&mut self) {
+    pub(crate) fn start_one(&mut self) {
         let step = self.world.step;
         let is_down = |host: &&mut Host| host.up.is_none() && host.leaves_at > step;
         if let Some(host) = self.hosts.iter_mut().find(is_down) {
@@ -339,67 +344,22 @@ impl<'r> Cluster<'r> {
         }
     }
 
+    /// Proposes the removal of a member that the machine at index `at` takes for a voter. Its view may be outdated.
+    fn remove_voter(&mut self, at: usize, rng: &mut Rng) {
+        let node_id = self.hosts[rng.below(self.hosts.len())].id;
+        let id = self.world.next_request(1);
+        if let Some(up) = self.hosts[at].awake(self.world.step).filter(|up| is_voter(up, node_id)) {
+            let kind = ConfChangeKind::RemoveNode;
+            up.reconfigure(ConfChange { id, kind, node_id, context: Bytes::new() }, &self.world);
+            self.world.checks().outcome.changes += 1;
+        }
+    }
+
     /// Starts a new machine, which waits to be contacted by the cluster.
     pub(crate) fn start_new_host(&mut self) {
         let mut joining = Host::new(self.hosts.len() as u64 + 1, self.founders);
         joining.start(&mut self.world);
         self.hosts.push(joining);
-    }
-
-    /// Heals all faults, and checks that the cluster works again and that all members have the same state.
-    pub(crate) fn calm(&mut self) {
-        assert_eq!(self.recover(), Recovery::Complete, "{}", self.summary());
-    }
-
-    /// Like [`Self::calm`], for runs in which a member can crash during its own removal.
-    pub(crate) fn recover(&mut self) -> Recovery {
-        self.world.network.heal();
-        self.world.network.faults = FaultRates::default();
-        self.world.narrow.clear();
-        self.world.starved.clear();
-        for host in &mut self.hosts {
-            host.sleeps_until = 0;
-            host.repair_disks();
-        }
-        let config = &self.world.config;
-        // In-flight requests need time to finish, and the leases that they grant need time to expire.
-        let last_lease =
-            Duration::from_secs(3 * requests::TTL_MAX as u64) + 2 * config.request_timeout();
-        let limit = config.election_timeout * CALM_ELECTIONS + last_lease;
-        let began = self.world.now();
-        self.run_until(limit, "the repaired cluster does not work", |cluster| {
-            cluster.start_one();
-            let has_waited = cluster.world.now() > began + limit / 2;
-            cluster.is_well(began) || has_waited && cluster.has_lost_quorum()
-        });
-        if !self.is_well(began) {
-            Exemption::QuorumLostWithRemovedLeader.count();
-            return Recovery::QuorumLost;
-        }
-        for host in &self.hosts {
-            // Cancel any scheduled crash.
-            host.disk.crash_after(u64::MAX / 2);
-            let Some(up) = host.up.as_ref().filter(|up| !up.member.node().is_installing()) else {
-                continue;
-            };
-            if !host.disk.has_crashed() {
-                let sum = state::sum(&up.member).expect("a working disk");
-                self.world.checks().state(host.id, up.member.applied(), sum);
-            }
-        }
-        Recovery::Complete
-    }
-
-    /// Returns whether every running voter still counts a leader that left unnoticed, and has no quorum without it.
-    fn has_lost_quorum(&self) -> bool {
-        let host = |id: &u64| &self.hosts[*id as usize - 1];
-        let is_stranded = |up: &Running| {
-            let voters = &up.member.node().conf_state().voters;
-            let remaining = voters.iter().filter(|id| host(id).leaves_at == u64::MAX);
-            voters.iter().any(|id| host(id).left_unnoticed) && remaining.count() <= voters.len() / 2
-        };
-        let voters = || self.running().filter(|up| is_voter(up, up.member.state.member_id));
-        voters().next().is_some() && voters().all(is_stranded)
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = &Running> {
@@ -411,26 +371,7 @@ impl<'r> Cluster<'r> {
         leaders.max_by_key(|up| up.member.node().term())
     }
 
-    /// Returns whether all members have applied all entries, and every lease that had expired by the time `repaired`
-    /// has been revoked.
-    fn is_well(&self, repaired: Duration) -> bool {
-        let Some(leader) = self.leader().map(|up| &up.member) else { return false };
-        let index = leader.applied();
-        let checks = self.world.checks();
-        let has_all = |id: &u64| {
-            let host = self.hosts.get(*id as usize - 1).filter(|host| !host.disk.has_crashed());
-            host.and_then(|host| host.up.as_ref()).is_some_and(|up| {
-                up.member.applied() == index && up.member.node().term() == leader.node().term()
-            })
-        };
-        leader.node().committed_in_term()
-            && leader.node().last_index() == index
-            && index >= checks.acknowledged
-            && leader.state.cluster().members.keys().all(has_all)
-            && checks.overdue(repaired).is_empty()
-    }
-
-    fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let line = |host: &Host| match host.up.as_ref().map(|up| &up.member) {
             Some(member) => format!(
                 "{}: term {}, leader {}, last {}, applied {}, {:?}",
@@ -449,7 +390,7 @@ impl<'r> Cluster<'r> {
     }
 
     /// Delivers the remaining events to all watches, checks that none is missing, and ends the watches.
-    fn check_watches(&mut self) {
+    pub(crate) fn check_watches(&mut self) {
         let leader = &self.leader().expect("the cluster works").member.state;
         let at = leader.member_id as usize - 1;
         let members = leader.cluster().members.clone();
@@ -478,6 +419,20 @@ impl<'r> Cluster<'r> {
         for watch in self.watches.drain(..) {
             watch.check_complete(&self.world.checks());
         }
+    }
+
+    /// Proposes a small put at the leader.
+    pub(crate) fn put(&mut self) {
+        let value = vec![0; 200].into();
+        let put = Some(pb::PutRequest { key: "k".into(), value, ..Default::default() });
+        self.propose_as_root(pb::InternalRaftRequest { put, ..Default::default() });
+    }
+
+    /// Proposes an entry that is too large for a narrow link.
+    pub(crate) fn put_large(&mut self) {
+        let value = vec![1; NARROW_BYTES].into();
+        let put = Some(pb::PutRequest { key: "large".into(), value, ..Default::default() });
+        self.propose_as_root(pb::InternalRaftRequest { put, ..Default::default() });
     }
 
     /// Proposes a request as the user root, at the leader.

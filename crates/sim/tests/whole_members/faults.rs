@@ -1,37 +1,58 @@
-//! Tests each fault from `progress` and `full_volume` separately in a new cluster, so that every test run covers them
+//! Tests each fault from `deadlines` and `full_volume` separately in a new cluster, so that every test run covers them
 //! all.
 
 use std::time::Duration;
 
 use etched_apply::raft_request::is_lease_revoke;
 use etched_fuzz::Rng;
+use etched_member::state::config::Config;
 use etched_proto::etcdserverpb as pb;
 
 use crate::cluster::{Cluster, HANGS, with_clock};
-use crate::progress::{Fault, put_large, serve};
+use crate::deadlines::{Fault, serve};
 use crate::world::{Timing, World};
-use crate::{failover, full_volume, membership};
+use crate::{failover, full_volume};
 
-const LOOPBACK: Timing = (100, 10, 0);
-const ROUND_TRIP_150_MS: Timing = (100, 10, 3);
-const ROUND_TRIP_600_MS: Timing = (600, 10, 2);
+pub(crate) const LOOPBACK: Timing = (100, 10, 0);
+pub(crate) const ROUND_TRIP_150_MS: Timing = (100, 10, 3);
+pub(crate) const ROUND_TRIP_600_MS: Timing = (600, 10, 2);
 
-fn run(members: u64, timing: Timing, seed: u64, test: impl FnOnce(&mut Cluster<'_>, &mut Rng)) {
+/// Runs `test` on a new cluster, which must recover afterwards.
+pub(crate) fn run(
+    members: u64,
+    timing: Timing,
+    seed: u64,
+    test: impl FnOnce(&mut Cluster<'_>, &mut Rng),
+) {
+    let test = |cluster: &mut Cluster<'_>, rng: &mut Rng| {
+        test(cluster, rng);
+        cluster.calm();
+    };
+    run_with(members, timing, seed, |_| (), test);
+}
+
+/// Runs `test` on a new cluster whose settings `configure` has changed.
+pub(crate) fn run_with(
+    members: u64,
+    timing: Timing,
+    seed: u64,
+    configure: impl FnOnce(&mut Config),
+    test: impl FnOnce(&mut Cluster<'_>, &mut Rng),
+) {
     with_clock(|runtime| {
         let mut rng = Rng::new(seed);
         let mut world = World::new(seed, &mut rng);
         world.set_timing(timing);
-        world.renews_singly = false;
         world.checks().compares_states = false;
         let config = &mut world.config;
         config.cache_bytes = 0;
         config.commit_bytes = 1500;
         config.snapshot_catch_up_entries = 5;
         config.lease_checkpoint_interval = etched_lease::CHECKPOINT_INTERVAL;
+        configure(config);
         let mut cluster = Cluster::new(world, members, runtime);
         cluster.calm();
         test(&mut cluster, &mut rng);
-        cluster.calm();
     });
 }
 
@@ -68,7 +89,7 @@ fn a_leader_that_was_paused_answers_no_read_from_its_old_state() {
         let at = old as usize - 1;
         cluster.hosts[at].sleeps_until = cluster.world.step + 400;
         cluster.run_until(limit, "no election", |cluster| leader(cluster) != Some(old));
-        membership::put(cluster);
+        cluster.put();
         cluster.run_until(limit, "no write", |cluster| cluster.world.checks().seen > 1);
         cluster.hosts[at].up.as_ref().unwrap().read(&cluster.world);
         cluster.run_until(3 * limit, "no read", |cluster| cluster.world.checks().outcome.reads > 0);
@@ -90,7 +111,7 @@ fn a_renewal_does_not_wait_for_entries_that_the_leader_cannot_apply_yet() {
             .run_until(second, "no lease", |cluster| cluster.world.checks().outcome.responses > 0);
         let at = cluster.leader().unwrap().member.state.member_id as usize - 1;
         cluster.hosts[at].delays.log = 3 * second;
-        membership::put(cluster);
+        cluster.put();
         let is_behind = |cluster: &mut Cluster<'_>| {
             cluster.leader().is_some_and(|up| up.member.applied() < up.member.node().commit())
         };
@@ -118,14 +139,15 @@ fn a_leader_whose_store_hangs_hands_over() {
     survives(ROUND_TRIP_150_MS, Fault::HangingLeaderStore);
 }
 
-fn term(cluster: &Cluster<'_>) -> u64 {
+pub(crate) fn term(cluster: &Cluster<'_>) -> u64 {
     cluster.leader().expect("the cluster works").member.node().term()
 }
 
 #[test]
 fn a_useless_leader_hands_over_with_one_election_and_no_lease_is_lost() {
     for fault in [Fault::StarvedLeader, Fault::LeaderLosesLargeMessages] {
-        for (members, timing) in [(3, LOOPBACK), (5, ROUND_TRIP_150_MS)] {
+        // With the last timing, the election timeout is shorter than a round of the fitness checks.
+        for (members, timing) in [(3, LOOPBACK), (5, ROUND_TRIP_150_MS), (3, (100, 5, 0))] {
             run(members, timing, 1, |cluster, rng| {
                 let before = term(cluster);
                 serve(cluster, fault, rng);
@@ -157,10 +179,9 @@ fn the_leader_stays_if_no_other_member_would_do_better() {
         run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
             let leader = cluster.leader().expect("the cluster works").member.state.member_id;
             let before = term(cluster);
-            let until = cluster.world.now() + Duration::from_secs(30);
             trouble(cluster, [leader, leader % 3 + 1, (leader + 1) % 3 + 1]);
-            put_large(cluster);
-            cluster.run_until(HANGS, "time stands still", |cluster| cluster.world.now() >= until);
+            cluster.put_large();
+            cluster.run_for(Duration::from_secs(30));
             assert_eq!(term(cluster), before, "trouble {number}");
         });
     }
@@ -216,7 +237,7 @@ fn a_lease_expires_only_after_its_leader_has_stopped_waiting_for_an_overdue_quor
         }
         let at = leader as usize - 1;
         cluster.hosts[at].delays.log = HANGS;
-        put_large(cluster);
+        cluster.put_large();
         cluster.run_until(limit, "the quorum is not overdue", |cluster| {
             cluster.leader().is_some_and(|up| up.member.node().is_quorum_overdue())
         });

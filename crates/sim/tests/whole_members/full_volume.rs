@@ -15,7 +15,6 @@ use prost::Message;
 
 use crate::clients::{has_ended, spawn};
 use crate::cluster::Cluster;
-use crate::progress::disarm;
 
 const VOLUME_BYTES: u64 = 14 << 20;
 const LEASE: i64 = 300;
@@ -44,7 +43,7 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, is_revoked: bool, seed: u64) {
     cluster.run_until(10 * TTL, "a compaction hangs on a full volume", |_| has_ended(&mut client));
     cluster.run_until(TTL, "a full volume stays full", |cluster| {
         let alarms = member.cluster().alarms.clone();
-        alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
+        alarms.iter().for_each(|(member_id, alarm)| cluster.disarm(*member_id, *alarm));
         alarms.is_empty() && member.check_quota(1).is_ok()
     });
 }
@@ -133,7 +132,7 @@ pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
                 && members.all(|one| {
                     one.applied() == leader.applied() && one.state.check_quota(1).is_ok()
                 });
-            alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
+            alarms.iter().for_each(|(member_id, alarm)| cluster.disarm(*member_id, *alarm));
             is_free
         });
         let mut last = (0, cluster.world.now());

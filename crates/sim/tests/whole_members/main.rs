@@ -3,17 +3,24 @@
 //! the network are simulated.
 //!
 //! ```text
-//! seed ──> actions ──> Cluster: Host (SteppedMember) ──messages──> Network ──> Host
-//!             ^                    └──> Checks: member states, watches, leases, reads; then progress
-//!             └── shrink: removes actions for as long as the same check fails
+//! seed ──profile──> actions ──> Cluster: Host (SteppedMember) ──messages──> Network ──> Host
+//!                     └── shrink: removes actions for as long as the same check fails
 //! ```
-//! Each entry must have the same effects on all members. At every eighth index, and at the end, the members' whole
-//! states must be equal. `cargo xtask bugs` shows which bugs this simulation finds.
+//! | module | kind of check | when it applies |
+//! | --- | --- | --- |
+//! | [`checks`] | safety | at every step, whatever the faults |
+//! | [`recovery`] | the cluster works again, within one generous limit | after all faults are healed |
+//! | [`deadlines`] | each request is prompt | with one fault and supported settings |
+//!
+//! [`exemptions`] lists every weaker outcome that a check accepts. `cargo xtask bugs` shows which bugs this simulation
+//! finds.
 
 mod api;
+mod branches;
 mod checks;
 mod clients;
 mod cluster;
+mod deadlines;
 mod exemptions;
 mod failover;
 mod faults;
@@ -21,48 +28,37 @@ mod full_volume;
 mod host;
 mod http1;
 mod links;
-mod membership;
 mod operator;
 mod pipe;
 mod plan;
-mod progress;
+mod profile;
+mod recovery;
 mod repair;
 mod requests;
+mod scenarios;
 mod seeds;
 mod shrink;
 mod snapshots;
 mod state;
 mod sum;
+mod summary;
 mod watches;
 mod world;
 
-use std::time::Instant;
-
 use checks::Outcome;
+use profile::Profile;
 
-/// The number of seeds in every test run.
-const FIXED_SEEDS: u64 = 25;
-/// Additional seeds for cases that are too rare for the first seeds to reach.
-const REGRESSION_SEEDS: &[u64] = &[
-    // A sole voter with a learner crashes before its vote is on disk, and wins the same term again.
-    1_798_889_603_332_853_969,
-    // A removed leader crashes before the only other voter learns of the removal.
-    1_798_889_603_332_854_561,
-    // Enabling authentication closes a stream with queued events, which its client notices only at the end.
-    1_798_892_262_785_020_566,
-    // A member is elected while it waits for a renewal from a leader that does not support batches.
-    1_798_895_947_493_740_129,
-    // A hundred leases with checkpoints are renewed through a distant leader whose store is slow.
-    1_798_896_649_265_580_623,
-];
+/// The number of seeds of each profile in every test run.
+const MIXED_SEEDS: u64 = 25;
+const MEMBERSHIP_SEEDS: u64 = 60;
 
 /// Runs a seed. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
-fn run(seed: u64) -> Outcome {
-    let actions = plan::actions(seed);
-    shrink::attempt(seed, &actions).unwrap_or_else(|failure| {
+fn run(profile: Profile, seed: u64) -> Outcome {
+    let actions = profile.actions(seed);
+    shrink::attempt(profile, seed, &actions).unwrap_or_else(|failure| {
         println!("ETCHED_SEED={seed} fails, and that seed alone repeats it: {failure}");
         assert_ne!(number("ETCHED_SHRINK"), Some(0), "ETCHED_SEED={seed}: {failure}");
-        let (fewer, failure) = shrink::shrink(seed, actions, &failure);
+        let (fewer, failure) = shrink::shrink(profile, seed, actions, &failure);
         panic!("ETCHED_SEED={seed}: {failure}\nafter these actions:\n{fewer:#?}");
     })
 }
@@ -74,25 +70,21 @@ fn number(name: &str) -> Option<u64> {
 /// Runs the fixed seeds by default. [`seeds`] lists the variables that select others.
 #[test]
 fn simulated_members_stay_equal_whatever_breaks() {
-    let began = Instant::now();
-    let mut count = 0;
     let mut all = Outcome::default();
-    let mut usage = exemptions::Usage::default();
-    let seeds = seeds::selected(FIXED_SEEDS, REGRESSION_SEEDS);
-    seeds::run_in_parallel(
-        seeds,
-        |seed| (run(seed), exemptions::take()),
-        |(outcome, counts)| {
-            count += 1;
-            all.add(&outcome);
-            usage.add(&counts);
-        },
-    );
-    print!("{count} seeds in {:?}: {all:?}\n{}", began.elapsed(), usage.summary());
-    usage.check();
-    if count >= FIXED_SEEDS {
+    let run = |seed| run(Profile::Mixed, seed);
+    let seeds =
+        summary::simulate("members", MIXED_SEEDS, branches::MIXED, run, |one| all.add(&one));
+    if seeds >= MIXED_SEEDS {
         check_enough_happens(&all);
     }
+}
+
+#[test]
+fn simulated_clusters_outlast_the_loss_of_members() {
+    let run = |seed| run(Profile::Membership, seed);
+    summary::simulate("membership", MEMBERSHIP_SEEDS, branches::MEMBERSHIP, run, |outcome| {
+        assert_eq!(outcome.forced, 1, "every run ends with a forced cluster");
+    });
 }
 
 fn check_enough_happens(all: &Outcome) {
@@ -126,6 +118,6 @@ fn check_enough_happens(all: &Outcome) {
 #[test]
 fn one_seed_gives_one_run_of_whole_members() {
     for seed in [3, 4, 5] {
-        assert_eq!(run(seed), run(seed));
+        assert_eq!(run(Profile::Mixed, seed), run(Profile::Mixed, seed));
     }
 }

@@ -43,8 +43,14 @@ pub(crate) enum Kind {
     Sleep,
     /// Creates a new network partition.
     Part,
+    /// The leader is starved of CPU.
+    Starve,
+    /// The leader's links lose large messages.
+    LoseLargeMessages,
+    /// Ends the three faults above.
     Heal,
     ChangeMember,
+    RemoveVoter,
     TransferLeader,
     /// The leader's process is killed.
     KillLeader,
@@ -79,8 +85,8 @@ const SHARES: [(Kind, u64); 21] = [
     (Kind::Repair, 10),
 ];
 
-/// The actions of a seed, in order.
-pub(crate) fn actions(seed: u64) -> Vec<Action> {
+/// Draws actions of all kinds.
+pub(crate) fn mixed(seed: u64) -> Vec<Action> {
     let mut rng = Rng::new(seed);
     let shares = SHARES.map(|(kind, share)| {
         let needed = matches!(kind, Kind::Propose | Kind::Start | Kind::Receive);
@@ -101,6 +107,29 @@ pub(crate) fn actions(seed: u64) -> Vec<Action> {
             Action { step: 1 + rng.below_u64(steps), kind, seed: rng.next_u64() }
         })
         .collect();
+    // These faults last until the next `Heal`, and need seconds to have an effect, so a few are enough.
+    for _ in 0..rng.pick(&[0, 0, 0, 1, 2]) {
+        let kind = rng.pick(&[Kind::Starve, Kind::LoseLargeMessages]);
+        actions.push(Action { step: 1 + rng.below_u64(steps), kind, seed: rng.next_u64() });
+    }
     actions.sort_by_key(|action| action.step);
+    actions
+}
+
+/// Draws removals of voters in quick succession, with a few other actions between them.
+pub(crate) fn removals(seed: u64) -> Vec<Action> {
+    let mut rng = Rng::new(seed);
+    let removal_chance = rng.pick(&[0, 5, 30, 100]);
+    let mut actions = Vec::new();
+    for step in 0..150 {
+        let other = rng.pick(&[Kind::Start, Kind::Start, Kind::Read, Kind::TransferLeader]);
+        for (kind, chance) in
+            [(Kind::RemoveVoter, removal_chance), (Kind::Propose, 20), (other, 10)]
+        {
+            if rng.chance(chance) {
+                actions.push(Action { step, kind, seed: rng.next_u64() });
+            }
+        }
+    }
     actions
 }

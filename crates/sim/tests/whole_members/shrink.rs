@@ -5,8 +5,8 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
 use crate::checks::Outcome;
-use crate::cluster;
 use crate::plan::Action;
+use crate::profile::Profile;
 
 /// Maximum number of runs spent on shrinking a failure.
 const RUNS_MAX: usize = 2000;
@@ -17,7 +17,7 @@ thread_local! {
 }
 
 /// Runs a cluster. Returns the failure message if a check fails.
-pub(crate) fn attempt(seed: u64, actions: &[Action]) -> Result<Outcome, String> {
+pub(crate) fn attempt(profile: Profile, seed: u64, actions: &[Action]) -> Result<Outcome, String> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let usual = panic::take_hook();
@@ -35,7 +35,7 @@ pub(crate) fn attempt(seed: u64, actions: &[Action]) -> Result<Outcome, String> 
         }));
     });
     CAUGHT.set(Some(String::new()));
-    let result = panic::catch_unwind(AssertUnwindSafe(|| cluster::run(seed, actions)));
+    let result = panic::catch_unwind(AssertUnwindSafe(|| profile.run(seed, actions)));
     let message = CAUGHT.take().unwrap_or_default();
     result.map_err(|_| message)
 }
@@ -48,8 +48,13 @@ fn kind_of(message: &str) -> String {
 }
 
 /// Shrinks the list of actions that made a cluster run fail.
-pub(crate) fn shrink(seed: u64, actions: Vec<Action>, failure: &str) -> (Vec<Action>, String) {
-    fewest(actions, failure, RUNS_MAX, |fewer| attempt(seed, fewer).err())
+pub(crate) fn shrink(
+    profile: Profile,
+    seed: u64,
+    actions: Vec<Action>,
+    failure: &str,
+) -> (Vec<Action>, String) {
+    fewest(actions, failure, RUNS_MAX, |fewer| attempt(profile, seed, fewer).err())
 }
 
 /// Removes actions for as long as the run still fails in the same way. The result is a local minimum. `fails` runs the

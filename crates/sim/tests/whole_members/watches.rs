@@ -90,6 +90,7 @@ impl Watch {
         if polled == Poll::Ready(false) {
             // Enabling authentication closes the stream. The watch resumes later on a new stream.
             self.disconnect();
+            checks.outcome.closed += 1;
         }
         polled == Poll::Ready(true)
     }

@@ -15,7 +15,9 @@ use crate::checks::Checks;
 use crate::snapshots::Body;
 
 /// Steps in a heartbeat interval.
-pub(crate) const HEARTBEAT_STEPS: u32 = 4;
+const HEARTBEAT_STEPS: u32 = 4;
+/// Steps between two turns of a member that is starved of CPU.
+pub(crate) const STARVED_STEPS: u32 = 4 * HEARTBEAT_STEPS;
 
 /// The heartbeat interval in milliseconds, the heartbeats per election timeout, and the message latency in steps.
 pub(crate) type Timing = (u64, u32, u64);
@@ -32,6 +34,15 @@ const TIMINGS: [Timing; 8] = [
     (300, 10, 2),
     (600, 5, 2),
 ];
+
+/// The chances, in percent, of faults at the worst moments of a removal.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RemovalFaults {
+    /// That each machine crashes when a voter has applied another member's removal.
+    pub(crate) crash: u64,
+    /// That all messages in flight are lost when a member has applied its own removal.
+    pub(crate) loss: u64,
+}
 
 /// The handle through which clients report their results to the checks.
 #[derive(Clone)]
@@ -53,11 +64,13 @@ pub(crate) struct World {
     pub(crate) network: Network<Body>,
     /// The minimum message latency, in steps.
     pub(crate) distance: u64,
-    /// Whether a leader renews only one lease for each request, as etcd does.
+    /// Whether a leader renews only one lease for each request, as etcd does. It then needs up to three round trips
+    /// for each lease, where etcd needs one, so random runs do not set this.
     pub(crate) renews_singly: bool,
+    pub(crate) removal_faults: Option<RemovalFaults>,
     /// The members whose links lose large messages.
     pub(crate) narrow: Vec<u64>,
-    /// The CPU-starved members, which run for only one step in every four heartbeat intervals.
+    /// The CPU-starved members, which run for only one step in every [`STARVED_STEPS`].
     pub(crate) starved: Vec<u64>,
     /// Large probe messages in flight. Each tuple holds the step at which the response is due, the sender and the
     /// receiver.
@@ -87,7 +100,8 @@ impl World {
             step: 0,
             network: Network::new(weather),
             distance: 0,
-            renews_singly: rng.chance(20),
+            renews_singly: false,
+            removal_faults: None,
             narrow: Vec::new(),
             starved: Vec::new(),
             probes: Vec::new(),
@@ -98,9 +112,6 @@ impl World {
             draws: 0,
         };
         world.set_timing(timing);
-        // With `renews_singly`, the simulated leader needs up to three round trips per renewal, where etcd needs one.
-        // That would be too slow with 600 ms round trips, so disable the option there.
-        world.renews_singly &= world.config.heartbeat_interval < Duration::from_millis(600);
         world
     }
 
@@ -111,6 +122,13 @@ impl World {
         self.config.election_timeout = heartbeat * ticks;
         self.distance = distance;
         self.checks().min_ttl = etched_lease::min_ttl(heartbeat, heartbeat * ticks);
+    }
+
+    /// Ends partitions, starvation and the loss of large messages.
+    pub(crate) fn heal(&mut self) {
+        self.network.heal();
+        self.narrow.clear();
+        self.starved.clear();
     }
 
     pub(crate) fn now(&self) -> Duration {

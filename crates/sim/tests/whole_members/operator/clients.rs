@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_apply::raft_request::RequestKind;
-use etched_authentication::NoCredentials;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb::PutRequest;
 use prost::Message as _;
 use tokio::task::spawn_local;
 
 use super::network::Wires;
+use super::users;
 
 #[derive(Default)]
 pub(super) struct Record {
@@ -23,6 +23,10 @@ pub(super) struct Record {
     pub(super) mistakes: Vec<String>,
     /// While set, writes are not recorded, because etcd would lose them too.
     pub(super) is_suspended: bool,
+    /// The number of acknowledged writes, including those that are not recorded.
+    pub(super) acknowledged: u64,
+    /// The name of a member that the operator has taken out of the clients' endpoints.
+    pub(super) avoided: Option<String>,
     pub(super) faults: Vec<String>,
 }
 
@@ -33,7 +37,7 @@ pub(super) fn has(member: &MemberState, key: &str) -> bool {
 pub(super) async fn put(member: &MemberState, key: &str) -> bool {
     let request = PutRequest { key: key.to_owned().into(), ..Default::default() }.encode_to_vec();
     member
-        .propose(NoCredentials, RequestKind::Put, &request)
+        .propose(users::app(), RequestKind::Put, &request)
         .await
         .is_ok_and(|outcome| outcome.result.is_ok())
 }
@@ -43,6 +47,7 @@ pub(super) async fn run(wires: Rc<Wires>, record: Rc<RefCell<Record>>) {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let mut members = wires.members();
         members.retain(|peer| peer.state.lifecycle.is_published());
+        members.retain(|peer| Some(&peer.state.config.name) != record.borrow().avoided.as_ref());
         if let Some(peer) = members.get(number % members.len().max(1)) {
             spawn_local(write(Arc::clone(&peer.state), number.to_string(), Rc::clone(&record)));
         }
@@ -53,10 +58,14 @@ pub(super) async fn run(wires: Rc<Wires>, record: Rc<RefCell<Record>>) {
 /// the cluster has a split brain.
 async fn write(member: Arc<MemberState>, key: String, record: Rc<RefCell<Record>>) {
     let before = record.borrow().kept.last().cloned();
-    if !put(&member, &key).await || record.borrow().is_suspended {
+    if !put(&member, &key).await {
         return;
     }
     let mut record = record.borrow_mut();
+    record.acknowledged += 1;
+    if record.is_suspended {
+        return;
+    }
     if let Some(before) =
         before.filter(|before| record.kept.contains(before) && !has(&member, before))
     {

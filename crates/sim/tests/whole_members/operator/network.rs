@@ -1,7 +1,7 @@
 //! The network between machines. Unlike `links`, it addresses processes by URL, because member ids change and can be
 //! reused.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use etched_member::repair::running::serve::{self, RepairResponse};
 use etched_member::repair::standby::StandbyEndpoints;
 use etched_member::state::clock;
 use etched_member::state::member::MemberState;
-use etched_proto::raftpb::Message;
+use etched_proto::raftpb::{EntryType, Message};
 use etched_sim::SimDisk;
 use etched_storage::View;
 use etched_transport::{Error, RESPONDER};
@@ -169,7 +169,13 @@ pub(crate) struct Wires {
     delay: Duration,
     /// The time until which traffic from the first URL to the second is dropped.
     cuts: RefCell<BTreeMap<(String, String), Instant>>,
+    /// If set, the next link that carries a membership change is then cut for this long.
+    pub(super) cut_after_change: Cell<Option<Duration>>,
+    /// While set, raft messages that carry a request are lost.
+    pub(super) loses_requests: Cell<bool>,
     calls: mpsc::UnboundedSender<Call>,
+    /// The URLs of the processes that have exited by themselves since the operator last started them.
+    pub(super) exited: RefCell<BTreeSet<String>>,
     pub(crate) began: Instant,
 }
 
@@ -181,7 +187,10 @@ impl Wires {
             client_ports: RefCell::default(),
             delay,
             cuts: RefCell::default(),
+            cut_after_change: Cell::default(),
+            loses_requests: Cell::default(),
             calls: sender,
+            exited: RefCell::default(),
             began: clock::now(),
         });
         let network = Rc::clone(&wires);
@@ -203,6 +212,19 @@ impl Wires {
         let mut cuts = self.cuts.borrow_mut();
         let until = cuts.entry((from.to_owned(), to.to_owned())).or_insert_with(clock::now);
         *until = (*until).max(clock::now() + time);
+    }
+
+    /// Ends all partitions and losses.
+    pub(super) fn heal(&self) {
+        self.cuts.borrow_mut().clear();
+        self.loses_requests.set(false);
+    }
+
+    /// Prints an event if `ETCHED_SIM_LOG` is set.
+    pub(super) fn say(&self, what: std::fmt::Arguments<'_>) {
+        if crate::number("ETCHED_SIM_LOG").is_some() {
+            println!("{:?} {what}", clock::since(self.began));
+        }
     }
 
     fn is_cut(&self, from: &str, to: &str) -> bool {
@@ -227,6 +249,10 @@ impl Wires {
             Listener::Member(peer) => Some(Rc::clone(peer)),
             Listener::Standby(_) => None,
         }
+    }
+
+    pub(super) fn is_in_standby(&self, url: &str) -> bool {
+        matches!(self.listeners.borrow().get(url), Some(Listener::Standby(_)))
     }
 
     pub(crate) fn members(&self) -> Vec<Rc<Peer>> {
@@ -303,6 +329,14 @@ impl Wires {
             .drain(..)
             .map(|(message, view)| {
                 let url = url_of(message.to()).filter(|url| !self.is_cut(from.url(), url));
+                let has_request = message.entries.iter().any(|entry| !entry.data().is_empty());
+                let url = url.filter(|_| !(has_request && self.loses_requests.get()));
+                if message.entries.iter().any(|entry| entry.r#type() == EntryType::EntryConfChange)
+                    && let Some(url) = &url
+                    && let Some(time) = self.cut_after_change.take()
+                {
+                    self.cut(from.url(), url, time);
+                }
                 let to = url.and_then(|url| self.member_at(&url));
                 (
                     to.as_ref().map(Rc::downgrade),

@@ -1,24 +1,26 @@
-//! The procedures that an operator performs. Each procedure leaves all machines running.
+//! The procedures that an operator performs. Each begins with a working cluster, and leaves all machines running.
+//!
+//! Any step may meet a partition, and any stop may be a power cut, unless a precondition says otherwise. A procedure
+//! asserts its permitted outcomes, and applies the documented remedy after a mistake.
 
 use std::path::Path;
-use std::time::Duration;
 
+use bytes::Bytes;
 use etched_apply::raft_request::RequestKind;
-use etched_authentication::NoCredentials;
-use etched_bolt::Database;
 use etched_cluster::initial::ClusterState;
-use etched_datadir::restore::{Restore, RestoreDisk};
+use etched_consensus::{ConfChange, ConfChangeKind};
+use etched_member::raft::interface::event::{Event, Waiter};
 use etched_member::repair::evidence::damage::DamageKind;
-use etched_proto::etcdserverpb::LeaseGrantRequest;
+use etched_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use etched_sim::SimDisk;
 use etched_wal::disk::Disk as _;
-use prost::Message as _;
-use tokio::time::sleep;
+use prost::Message;
+use tokio::sync::oneshot;
 
-use super::clients::{has, put};
+use super::restores::{self, configure_new, expect_to_stay_apart};
 use super::site::{Site, id_at, initial};
+use super::users;
 use crate::exemptions::Exemption;
-use crate::snapshots;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Procedure {
@@ -34,9 +36,11 @@ pub(super) enum Procedure {
     DamageStores,
     Diverge,
     Upgrade,
+    RemoveLeaderOfTwo,
+    PowerCut,
 }
 
-pub(super) const PROCEDURES: [Procedure; 12] = {
+pub(super) const PROCEDURES: [Procedure; 14] = {
     use Procedure::*;
     [
         Restore,
@@ -51,21 +55,23 @@ pub(super) const PROCEDURES: [Procedure; 12] = {
         DamageStores,
         Diverge,
         Upgrade,
+        RemoveLeaderOfTwo,
+        PowerCut,
     ]
 };
 
-/// Long enough for a misbehaving member to do harm.
-const WHILE: Duration = Duration::from_secs(10);
-
 pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
     let order = &site.shuffled();
+    site.allow_partitions();
     match procedure {
-        Procedure::Restore => restore(site).await,
-        Procedure::RestoreOnOneMember => restore_on_one_member(site, order).await,
-        Procedure::RollBack => roll_back(site).await,
-        Procedure::OlderCopyWithoutStore => older_copy_without_store(site, order).await,
+        Procedure::Restore => restores::restore(site).await,
+        Procedure::RestoreOnOneMember => restores::restore_on_one_member(site, order).await,
+        Procedure::RollBack => restores::roll_back(site, order).await,
+        Procedure::OlderCopyWithoutStore => {
+            restores::older_copy_without_store(site, order[0]).await
+        }
         Procedure::ForceNewCluster => {
-            stop_all_at_rest(site, order).await;
+            come_to_rest(site, order).await;
             force_new_cluster(site, order).await;
         }
         Procedure::RemoveAndAdd => remove_and_add(site, order[0], order[1]).await,
@@ -73,196 +79,34 @@ pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
         Procedure::LoseOneVolume => lose_one_volume(site, order[0], order[1]).await,
         Procedure::LoseMostVolumes => lose_most_volumes(site, order).await,
         Procedure::DamageStores => damage_stores(site, order).await,
-        Procedure::Diverge => diverge(site, order).await,
-        Procedure::Upgrade => upgrade(site, order).await,
-    }
-}
-
-/// Takes a snapshot, and returns it with the acknowledged keys that it is certain to contain.
-async fn save(site: &Site) -> (Vec<u8>, Vec<String>) {
-    let kept = site.record.borrow().kept.clone();
-    let mut bytes = Vec::new();
-    let member = site.member(0).await;
-    member.commit_now().await.expect("it runs");
-    let written = etched_datadir::snapshot::write(&member.store.view(), |part| {
-        bytes.extend_from_slice(&part.bytes);
-        Ok(())
-    });
-    written.expect("a sound store");
-    (bytes, kept)
-}
-
-/// Writes a key by mistake, so that the operator has to roll back. Only the keys in `kept` are required to survive the
-/// rollback.
-async fn make_mistake(site: &Site, kept: &[String]) {
-    let key = format!("mistake {}", site.record.borrow().mistakes.len());
-    site.repeat(0, "write", async |member| {
-        (has(&member, &key) || put(&member, &key).await).then_some(())
-    })
-    .await;
-    sleep(Duration::from_secs(3)).await;
-    let mut record = site.record.borrow_mut();
-    record.kept = kept.to_vec();
-    record.mistakes.push(key);
-}
-
-/// Configures all machines to bootstrap a new cluster with this token.
-fn configure_new(site: &mut Site, token: &str) {
-    let all: Vec<_> = (0..site.machines.len()).map(initial).collect();
-    for config in site.machines.iter_mut().map(|machine| &mut machine.config) {
-        config.initial_cluster = all.clone();
-        config.initial_cluster_state = ClusterState::New;
-        config.initial_cluster_token = token.to_owned();
-    }
-}
-
-fn restored(site: &Site, at: usize, snapshot: &[u8]) -> SimDisk {
-    let config = &site.machines[at].config;
-    let disk = SimDisk::new();
-    let plan = Restore {
-        snapshot: "snapshot".into(),
-        skip_hash_check: true,
-        data_dir: config.data_dir.clone(),
-        wal_dir: None,
-        name: config.name.clone(),
-        members: config
-            .initial_cluster
-            .iter()
-            .map(|of| (of.name.clone(), of.peer_urls.clone()))
-            .collect(),
-        token: config.initial_cluster_token.clone(),
-        bump_revision: None,
-    };
-    let open_store = |path: &Path, options| snapshots::open_store(&disk, path, options);
-    let log = etched_wal::Options {
-        segment_bytes: config.log_segment_bytes,
-        background_threads: false,
-        ..Default::default()
-    };
-    let database = Database::open(snapshot.to_vec()).expect("a snapshot");
-    RestoreDisk { disk: disk.clone(), open_store: &open_store, log }
-        .restore(&plan, &database, &mut |_, _| ())
-        .expect("an empty disk");
-    disk
-}
-
-/// Replaces the volumes, either in a rolling restart, if `may_roll` allows that, or after stopping all members. In the
-/// second case, the last member is started once with its old data before its volume is replaced.
-async fn replace_volumes(site: &mut Site, volumes: &[SimDisk], may_roll: bool) {
-    let order = site.shuffled();
-    let stops_all = site.rng.chance(40) || !may_roll;
-    if stops_all {
-        site.stop(&order).await;
-    }
-    for at in order.iter().copied() {
-        if stops_all && Some(&at) == order.last() {
-            site.member(order[0]).await;
-            expect_to_stay_apart(site, at).await;
+        Procedure::Diverge => {
+            let have_leases_matched = site.rng.chance(50);
+            diverge(site, order, have_leases_matched).await;
         }
-        site.stop(&[at]).await;
-        site.machines[at].disk = volumes[at].clone();
-        site.start_each(&[at]).await;
+        Procedure::Upgrade => upgrade(site, order).await,
+        Procedure::RemoveLeaderOfTwo => remove_leader_of_two(site, order).await,
+        Procedure::PowerCut => {
+            site.cut_power(order).await;
+            site.start_each(order).await;
+        }
     }
 }
 
-async fn expect_to_stay_apart(site: &mut Site, at: usize) {
-    let before = site.set_aside(at);
-    site.start(at);
-    sleep(WHILE).await;
-    assert!(site.serving(at).await.is_none(), "m{at} serves with another history");
-    assert_eq!(site.set_aside(at), before, "m{at} has given up the last copy");
-}
-
-/// Restores the same snapshot twice, so that the second restored cluster starts at the same revision as the first
-/// restored cluster did.
-async fn restore(site: &mut Site) {
-    let (snapshot, kept) = save(site).await;
-    for is_repeated in [false, true] {
-        make_mistake(site, &kept).await;
-        let suffix = site.rng.pick(&["", "", "", "+"]);
-        let token = site.machines[0].config.initial_cluster_token.clone() + suffix;
-        configure_new(site, &token);
-        let volumes: Vec<_> =
-            (0..site.machines.len()).map(|at| restored(site, at, &snapshot)).collect();
-        // RESTORE.md asks for a new token here. With the old one, the two clusters look the same until the second has
-        // applied a request, so an old member that is still running can undo the restore.
-        let looks_the_same = is_repeated && suffix.is_empty();
-        replace_volumes(site, &volumes, !looks_the_same).await;
-        site.expect_right_data().await;
-    }
-}
-
-async fn restore_on_one_member(site: &mut Site, order: &[usize]) {
-    let (snapshot, kept) = save(site).await;
-    make_mistake(site, &kept).await;
-    site.stop(order).await;
-    configure_new(site, "second");
-    site.machines.iter_mut().for_each(|machine| machine.disk = SimDisk::new());
-    site.machines[order[0]].disk = restored(site, order[0], &snapshot);
-    site.start(order[0]);
-    sleep(Duration::from_secs(1)).await;
-    site.start_each(&order[1..]).await;
-    if !site.auto_join {
-        sleep(WHILE).await;
-        // Without `AutoJoin`, the members without data have exited, with advice to set `--initial-cluster-state` to
-        // `existing`.
-        site.stop(&order[1..]).await;
-        site.machines
-            .iter_mut()
-            .for_each(|machine| machine.config.initial_cluster_state = ClusterState::Existing);
-        site.start_each(&order[1..]).await;
-    }
-}
-
-/// Rolls back to copies of the volumes. All copies are taken at the same moment, because otherwise a quorum may lack
-/// entries that one copy has applied. The same is true for etcd.
-async fn roll_back(site: &mut Site) {
-    let kept = site.record.borrow().kept.clone();
-    let mut volumes = Vec::new();
-    for at in 0..site.machines.len() {
-        volumes.push(SimDisk::new());
-        copy(&site.machines[at].disk, &volumes[at], Path::new("/data"));
-    }
-    make_mistake(site, &kept).await;
-    replace_volumes(site, &volumes, true).await;
-}
-
-/// A member that has lost WAL entries must not vote, even after its damaged database has been replaced.
-async fn older_copy_without_store(site: &mut Site, order: &[usize]) {
-    let at = order[0];
-    let older = SimDisk::new();
-    copy(&site.machines[at].disk, &older, Path::new("/data"));
-    older.put(&site.machines[at].config.paths().store, b"damaged").expect("a working disk");
-    sleep(Duration::from_secs(3)).await;
-    site.stop(&[at]).await;
-    let right = std::mem::replace(&mut site.machines[at].disk, older);
-    site.start(at);
-    sleep(WHILE).await;
-    assert!(site.serving(at).await.is_none(), "m{at} votes with an older log");
-    site.stop(&[at]).await;
-    site.machines[at].disk = right;
-    site.start(at);
-}
-
-fn copy(from: &SimDisk, to: &SimDisk, path: &Path) {
-    let Ok(names) = from.list(path) else {
-        return from.read(path).and_then(|bytes| to.put(path, &bytes)).expect("a file");
-    };
-    to.create_dir(path).expect("a working disk");
-    names.iter().for_each(|name| copy(from, to, &path.join(name)));
-}
-
-/// Stops all members once each of them has applied all recorded writes.
-async fn stop_all_at_rest(site: &mut Site, order: &[usize]) {
+/// Stops recording writes, and waits until these members have stored a commit index that covers the recorded ones.
+async fn come_to_rest(site: &mut Site, machines: &[usize]) {
     site.record.borrow_mut().is_suspended = true;
-    sleep(Duration::from_secs(2)).await;
-    site.stop(order).await;
+    site.await_writes(machines).await;
 }
 
+/// Continues with the first member alone, and adds the others again.
+///
+/// Precondition: [`come_to_rest`], because `--force-new-cluster` can lose the last writes.
 async fn force_new_cluster(site: &mut Site, order: &[usize]) {
+    site.stop(order).await;
     site.record.borrow_mut().is_suspended = false;
     site.machines[order[0]].config.force_new_cluster = true;
     site.start(order[0]);
+    site.allow_partitions();
     for at in &order[1..] {
         site.add(*at, order[0]).await;
     }
@@ -270,22 +114,78 @@ async fn force_new_cluster(site: &mut Site, order: &[usize]) {
 
 /// Removes a member and adds it again. In between, the member is restarted on an empty volume, as happens if the volume
 /// is wiped before its supervisor is switched off.
-async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
+///
+/// Precondition: the empty member reaches its peers. It must then stay out of their cluster. It may serve an empty
+/// database only if its flags name no peer.
+pub(super) async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
     site.remove(at, through).await;
     site.stop(&[at]).await;
+    site.require_connected();
     site.machines[at].disk = SimDisk::new();
-    // If its flags name no peer, the member cannot tell this start from that of a new single-member cluster.
+    site.record.borrow_mut().avoided = Some(initial(at).name);
+    site.start(at);
     if site.machines[at].config.initial_cluster.len() > 1 {
-        site.start(at);
+        site.expect_no_service(&[at], "serves although it was removed").await;
+    } else if site.serves_soon(at).await {
+        assert_eq!(site.member(at).await.reader.key_count(), 0, "a removed member has data");
+        Exemption::WipedMemberServesAlone.count();
     }
-    sleep(WHILE).await;
     assert_eq!(id_at(&*site.member(through).await, at), None, "a removed member has returned");
+    site.stop(&[at]).await;
+    site.record.borrow_mut().avoided = None;
+    site.allow_partitions();
     site.add(at, through).await;
 }
 
-/// Simulates a rollout that mounts empty volumes by mistake. The rollout stops at the first member that does not become
-/// ready, and is then rolled back.
+/// Shrinks the cluster to two voters, and removes the leader as if its transfer of leadership had failed. The leader
+/// stops before its peer learns of the commit.
+///
+/// The peer may learn of it when the leader restarts. Otherwise the quorum is lost, and the remedy is a forced cluster.
+pub(super) async fn remove_leader_of_two(site: &mut Site, order: &[usize]) {
+    let (pair, others) = order.split_at(2);
+    for at in others {
+        site.remove(*at, pair[0]).await;
+        site.stop(&[*at]).await;
+    }
+    site.require_connected();
+    come_to_rest(site, pair).await;
+    let first_leads = site.member(pair[0]).await.is_leader();
+    let [leader, survivor] = if first_leads { [pair[0], pair[1]] } else { [pair[1], pair[0]] };
+    let member = site.member(leader).await;
+    let node_id = member.member_id;
+    let kind = ConfChangeKind::RemoveNode;
+    let change = ConfChange { id: member.raft.next_id(), kind, node_id, context: Bytes::new() };
+    let (sender, _response) = oneshot::channel();
+    site.cut_after_next_change();
+    member.raft.send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
+    let is_removed = async || member.cluster().removed.contains(&node_id);
+    site.wait_until("the leader is not removed", is_removed).await;
+    drop(member);
+    site.stop(&[leader]).await;
+    site.require_connected();
+    site.start(leader);
+    site.wait_until("a removed member does not exit", async || site.has_exited(leader)).await;
+    let order = [&[survivor, leader], others].concat();
+    if site.serves_soon(survivor).await {
+        site.record.borrow_mut().is_suspended = false;
+        for at in &order[1..] {
+            site.add(*at, survivor).await;
+        }
+    } else {
+        Exemption::QuorumLostOnPurpose.count();
+        force_new_cluster(site, &order).await;
+    }
+}
+
+/// A mistake: a rollout mounts empty volumes. It stops at the first member that does not become ready, and the remedy is
+/// to mount the right volumes again.
+///
+/// Precondition without `AutoJoin`: the empty member reaches its peers, which tell it that it has run before.
 async fn wrong_mount(site: &mut Site, order: &[usize]) {
+    let is_alone = |at: &usize| site.machines[*at].config.initial_cluster.len() == 1;
+    if !site.settings.auto_join || order.iter().any(is_alone) {
+        site.require_connected();
+    }
     let volumes: Vec<_> = site.machines.iter().map(|machine| machine.disk.clone()).collect();
     site.has_lost_volume = true;
     for at in order.iter().copied() {
@@ -298,49 +198,64 @@ async fn wrong_mount(site: &mut Site, order: &[usize]) {
     }
     site.stop(order).await;
     site.machines.iter_mut().zip(volumes).for_each(|(machine, volume)| machine.disk = volume);
+    site.allow_partitions();
     site.start_each(order).await;
 }
 
-async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
+/// Starts a member on an empty volume.
+///
+/// Precondition: its peers reach it. `AutoJoin` must then replace the first member that loses its volume. In all other
+/// cases, the remedy is to remove and add the member.
+pub(super) async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
+    site.require_connected();
     site.stop(&[at]).await;
+    let auto_join = site.settings.auto_join;
     let machine = &mut site.machines[at];
     machine.disk = SimDisk::new();
-    if site.auto_join {
+    if auto_join {
         // These are the flags of a cluster's first member, from before the cluster grew.
         machine.config.initial_cluster = vec![initial(at)];
         machine.config.initial_cluster_state = ClusterState::New;
     }
     site.start(at);
-    if !site.serves_soon(at).await {
-        assert!(!site.auto_join || site.has_lost_volume, "m{at} is not replaced");
-        if site.auto_join {
+    if site.serves_soon(at).await {
+        assert!(auto_join, "m{at} serves without its data");
+    } else {
+        if auto_join {
+            assert!(site.has_lost_volume, "m{at} is not replaced");
             Exemption::ManualReplacement.count();
         }
+        site.stop(&[at]).await;
+        site.allow_partitions();
         site.remove(at, through).await;
         site.add(at, through).await;
     }
     site.has_lost_volume = true;
 }
 
-/// Wipes all volumes but one. Without `AutoJoin`, the members that lost their data form a new cluster, as etcd members
-/// do.
+/// Wipes all volumes but one, while all members are stopped.
+///
+/// With `AutoJoin`, the empty members must wait. Otherwise they form a new cluster, as etcd members do. The last copy
+/// must survive in both cases, and the remedy is a forced cluster.
 async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
-    stop_all_at_rest(site, order).await;
-    site.record.borrow_mut().is_suspended = !site.auto_join;
-    if !site.auto_join {
-        Exemption::WipedMembersFormCluster.count();
-    }
+    come_to_rest(site, order).await;
+    site.stop(order).await;
     configure_new(site, &site.machines[0].config.initial_cluster_token.clone());
     order[1..].iter().for_each(|at| site.machines[*at].disk = SimDisk::new());
     site.start_each(&order[1..]).await;
-    sleep(2 * WHILE).await;
+    if site.settings.auto_join {
+        site.record.borrow_mut().is_suspended = false;
+        site.expect_no_service(&order[1..], "has formed a second cluster").await;
+    } else {
+        site.await_writes(&order[1..]).await;
+        Exemption::WipedMembersFormCluster.count();
+    }
     expect_to_stay_apart(site, order[0]).await;
-    site.stop(order).await;
     force_new_cluster(site, order).await;
 }
 
 /// Damages the databases. Either one database is left intact, or all of them are damaged and one later recovers, as
-/// after a transient fault.
+/// after a transient fault. The members must repair themselves.
 async fn damage_stores(site: &mut Site, order: &[usize]) {
     let passes = site.rng.chance(40);
     let path = site.machines[0].config.paths().store;
@@ -353,30 +268,56 @@ async fn damage_stores(site: &mut Site, order: &[usize]) {
     }
     site.start_each(damaged).await;
     if passes {
-        sleep(WHILE).await;
+        let all_wait = async || order.iter().all(|at| site.is_in_standby(*at));
+        site.wait_until("a member does not notice its damage", all_wait).await;
+        site.expect_no_service(order, "serves without a database").await;
         site.machines[order[0]].disk.put(&path, &sound[order[0]]).expect("a working disk");
     }
 }
 
-/// Corrupts one member's in-memory state, so that the member applies an entry differently from its peers.
-async fn diverge(site: &mut Site, order: &[usize]) {
-    // Members tolerate different leases until their leases have matched once, which can take seconds after a restart.
-    sleep(WHILE).await;
-    let victim = site.member(order[0]).await;
+/// Gives one member a lease in memory, so that the member applies the grant of that lease differently from its peers.
+///
+/// If the members' leases have matched before, the member must repair itself. Right after a restart it may keep
+/// running, and the remedy is to revoke the lease.
+pub(super) async fn diverge(site: &mut Site, order: &[usize], have_leases_matched: bool) {
+    site.require_connected();
+    if have_leases_matched {
+        // A match cannot be observed, but members compare their leases after new writes.
+        site.await_writes(order).await;
+        site.await_writes(order).await;
+    } else {
+        // After a graceful restart, the peers have no hashes for the index at which the member has stopped.
+        site.stop(&order[..1]).await;
+        site.await_writes(&order[1..]).await;
+        for at in &order[1..] {
+            site.end(*at, None).await;
+        }
+        site.start(order[0]);
+    }
+    let victim = site.wait_for("a member does not start", async || site.running(order[0])).await;
     let id = 1 + site.rng.below_u64(1 << 40) as i64;
     let before = victim.repair.past_repairs.len();
     victim.internals().lessor.lock().grant(id, 9000, victim.now()).expect("a new lease");
-    let grant = LeaseGrantRequest { id, ttl: 9000 }.encode_to_vec();
-    site.repeat(order[1], "grant", async |member| {
-        member.propose(NoCredentials, RequestKind::LeaseGrant, &grant).await.ok()
-    })
-    .await;
-    let repair = site
-        .repeat(order[0], "repair itself", async |member| {
-            member.repair.past_repairs.get(before).cloned()
-        })
+    drop(victim);
+    if !have_leases_matched {
+        site.start_each(&order[1..]).await;
+        site.await_writes(order).await;
+    }
+    propose(site, order[1], RequestKind::LeaseGrant, LeaseGrantRequest { id, ttl: 9000 }).await;
+    let repair = async || site.running(order[0])?.repair.past_repairs.get(before).cloned();
+    if let Some(repair) = site.soon(repair).await {
+        assert_eq!(repair.kind, DamageKind::Divergence);
+    } else {
+        assert!(!have_leases_matched, "m{} does not repair itself", order[0]);
+        Exemption::DifferentLeasesTolerated.count();
+        propose(site, order[0], RequestKind::LeaseRevoke, LeaseRevokeRequest { id }).await;
+    }
+}
+
+async fn propose(site: &Site, at: usize, kind: RequestKind, request: impl Message) {
+    let body = request.encode_to_vec();
+    site.repeat(at, "respond", async |member| member.propose(users::app(), kind, &body).await.ok())
         .await;
-    assert_eq!(repair.kind, DamageKind::Divergence);
 }
 
 /// Simulates an upgrade from a release that did not record the log history in `member/peers`.
@@ -389,5 +330,5 @@ async fn upgrade(site: &mut Site, order: &[usize]) {
     site.expect_right_data().await;
     remove_and_add(site, order[0], order[1]).await;
     site.expect_right_data().await;
-    restore(site).await;
+    restores::restore(site).await;
 }

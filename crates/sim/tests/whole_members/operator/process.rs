@@ -192,6 +192,7 @@ impl Process {
                 Exit::NotStarted(error) => self.say(&error.to_string()),
                 Exit::Failed(_, failure) => assert_ne!(failure.cause, Cause::Other, "{failure}"),
             }
+            self.wires.exited.borrow_mut().insert(self.url().to_owned());
             self.config.force_new_cluster = false;
             self.close();
             sleep(Duration::from_secs(u64::from(!self.should_stop()))).await;
@@ -203,7 +204,7 @@ impl Process {
     }
 
     fn say(&self, why: &str) {
-        println!("{:?} {}: {why:.150}", clock::since(self.wires.began), self.config.name);
+        self.wires.say(format_args!("{}: {why:.150}", self.config.name));
     }
 
     /// Closes the port and the files.

@@ -1,4 +1,5 @@
-//! Checks that a cluster makes progress as long as a quorum is connected, even if one member has a fault.
+//! The third kind of check: deadlines. They apply only to a settled cluster with at most one fault, and only with the
+//! settings for which `docs/FAILOVER.md` promises them.
 //!
 //! ```text
 //! healthy cluster ──> inject one Fault ──> clients read, write and renew ──> heal the fault
@@ -18,7 +19,6 @@ use etched_consensus::DISK_STALL_MAX;
 use etched_fuzz::Rng;
 use etched_member::leases::stream::Renewals;
 use etched_member::state::member::MemberState;
-use etched_proto::etcdserverpb::alarm_request::AlarmAction;
 use etched_proto::etcdserverpb::{self as pb, InternalRaftRequest};
 use etched_watch::{Limits, Stream};
 use prost::Message as _;
@@ -27,14 +27,24 @@ use tokio::time::{sleep, timeout};
 use crate::clients::{has_ended, spawn};
 use crate::cluster::{Cluster, HANGS, is_voter};
 use crate::exemptions::Exemption;
-use crate::full_volume;
 use crate::host::{Delays, Running};
-use crate::links::NARROW_BYTES;
-use crate::world::Observer;
+use crate::world::{Observer, STARVED_STEPS, World};
+use crate::{branches, full_volume};
 
-/// The leases that one client keeps alive, and their TTL.
+/// Private constants of `etched-consensus`. A test compares them with its source.
+const APPEND_LATE: Duration = Duration::from_secs(1);
+const ROUND_MIN: Duration = Duration::from_secs(1);
+const WINDOW_ROUNDS: u32 = 5;
+const OFFERED_ROUNDS: u32 = 2;
+const RESIGN_COOLDOWN_ROUNDS: u32 = 60;
+/// The shortest election timeout, in round trips, for which the manual gives the duration of a failover.
+const ROUND_TRIPS_MIN: u32 = 5;
+
+/// The leases that one client keeps alive, and their shortest TTL.
 const KEPT: std::ops::Range<i64> = 100..200;
-const KEPT_TTL: i64 = 10;
+const KEPT_TTL: Duration = Duration::from_secs(10);
+/// The shortest TTL, in election timeouts, for which the manual promises that a lease outlasts a failover.
+const TTL_ELECTIONS_MIN: u32 = 10;
 /// Leases that the same client renews only once, just after they have expired.
 const EXPIRING: std::ops::Range<i64> = 200..205;
 /// The interval at which etcd's client resends unanswered renewals.
@@ -62,12 +72,27 @@ pub(crate) enum Fault {
     FollowerReturns,
 }
 
+const FAULTS: [Fault; 10] = [
+    Fault::None,
+    Fault::SlowLeaderLog,
+    Fault::SlowLeaderStore,
+    Fault::HangingLeaderLog,
+    Fault::HangingLeaderFlusher,
+    Fault::HangingLeaderStore,
+    Fault::StarvedLeader,
+    Fault::LeaderLosesLargeMessages,
+    Fault::HangingFollower,
+    Fault::FollowerReturns,
+];
+
 /// The time limits that client requests must meet.
 #[derive(Clone)]
 struct Bounds {
     fault: Fault,
     /// The time limit for each request.
     request: Duration,
+    /// The TTL of the leases that must survive.
+    ttl: Duration,
     /// Requests that begin before this time may fail.
     from: Duration,
     /// No request begins after this time.
@@ -103,54 +128,37 @@ impl Bounds {
     }
 }
 
+/// Runs clients on a settled cluster, with a random fault.
 pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
-    prepare(cluster);
     cluster.world.checks().compares_states = false;
-    let leader = cluster.leader().expect("the cluster works");
-    let voters = cluster.hosts.iter().filter(|host| is_voter(leader, host.id)).count();
-    if leader.member.state.cluster().members.len() == 1 && rng.chance(30) {
+    let members = cluster.leader().expect("the cluster works").member.state.members().len();
+    if members == 1 && rng.chance(30) {
         full_volume::check(cluster, rng.chance(50), rng.next_u64());
     } else {
-        let fault = rng.pick(&[
-            Fault::None,
-            Fault::SlowLeaderLog,
-            Fault::SlowLeaderStore,
-            Fault::HangingLeaderLog,
-            Fault::HangingLeaderFlusher,
-            Fault::HangingLeaderStore,
-            Fault::HangingFollower,
-            Fault::FollowerReturns,
-        ]);
-        serve(cluster, if voters < 3 { Fault::None } else { fault }, rng);
+        let fault = if tolerates_a_fault(cluster) { rng.pick(&FAULTS) } else { Fault::None };
+        if matches!(fault, Fault::StarvedLeader | Fault::LeaderLosesLargeMessages) {
+            // Earlier faults start waiting periods, during which no leader resigns.
+            let has_resigned = branches::is_reached(branches::STARVED_LEADER_RESIGNS)
+                || branches::is_reached(branches::CUT_OFF_LEADER_RESIGNS);
+            let rounds = if has_resigned { RESIGN_COOLDOWN_ROUNDS } else { WINDOW_ROUNDS };
+            cluster.run_for(rounds * round(&cluster.world));
+        }
+        serve(cluster, fault, rng);
     }
     cluster.calm();
 }
 
-/// Switches authentication and all alarms off, and waits until no earlier request can change the cluster any more.
-fn prepare(cluster: &mut Cluster<'_>) {
-    let config = cluster.world.config.clone();
-    let began = cluster.world.now();
-    let quiet_at = began + config.request_timeout();
-    cluster.run_until(10 * config.request_timeout(), "an alarm stays", |cluster| {
-        let Some(member) = cluster.leader().map(|up| Arc::clone(&up.member.state)) else {
-            return false;
-        };
-        let alarms = member.cluster().alarms.clone();
-        if cluster.world.step.is_multiple_of(20) {
-            if member.auth.is_enabled() {
-                let auth_disable = Some(pb::AuthDisableRequest {});
-                cluster.propose_as_root(InternalRaftRequest { auth_disable, ..Default::default() });
-            }
-            alarms.iter().for_each(|(member_id, alarm)| disarm(cluster, *member_id, *alarm));
-        }
-        alarms.is_empty() && !member.auth.is_enabled() && cluster.world.now() >= quiet_at
-    });
-    cluster.calm();
+/// Returns whether the manual promises prompt responses while one member is faulty.
+fn tolerates_a_fault(cluster: &Cluster<'_>) -> bool {
+    let leader = cluster.leader().expect("the cluster works");
+    let voters = cluster.hosts.iter().filter(|host| is_voter(leader, host.id)).count();
+    let world = &cluster.world;
+    voters >= 3 && world.config.election_timeout >= ROUND_TRIPS_MIN * world.round_trip()
 }
 
-pub(crate) fn disarm(cluster: &mut Cluster<'_>, member_id: u64, alarm: i32) {
-    let alarm = Some(pb::AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm });
-    cluster.propose_as_root(InternalRaftRequest { alarm, ..Default::default() });
+/// The unit of time in which a leader judges its own fitness.
+fn round(world: &World) -> Duration {
+    world.config.election_timeout.max(ROUND_MIN)
 }
 
 /// Runs clients while one member has `fault`.
@@ -167,9 +175,11 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
         _ => leader,
     };
     let healthy: Vec<u64> = all.iter().copied().filter(|id| *id != faulty).collect();
-    grant_leases(cluster);
-    let bounds = bounds(cluster, fault);
-    let is_replaced = bounds.from > cluster.world.now();
+    let is_replaced = !outage(&cluster.world, fault).is_zero();
+    let promised = TTL_ELECTIONS_MIN * cluster.world.config.election_timeout;
+    let ttl = if is_replaced { KEPT_TTL.max(promised) } else { KEPT_TTL };
+    grant_leases(cluster, ttl);
+    let bounds = bounds(&cluster.world, fault, ttl);
     let up = |id: u64| cluster.hosts[id as usize - 1].up.as_ref().expect("all members run");
     let watches: Vec<Stream> = all.iter().map(|id| watch(up(*id))).collect();
     // A slow leader must still renew the leases of its own clients, so the client may run on the leader too.
@@ -194,27 +204,43 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     assert!(is_replaced || now == Some(term), "there was an election: {fault:?}");
 }
 
-fn bounds(cluster: &Cluster<'_>, fault: Fault) -> Bounds {
-    let world = &cluster.world;
-    let config = &cluster.world.config;
-    // Two round trips for a request at a follower. Each thread may have to wait for the next step.
-    let request = 2 * world.round_trip() + config.heartbeat_interval;
+fn bounds(world: &World, fault: Fault, ttl: Duration) -> Bounds {
+    let request = request_time(world);
+    let from = world.now() + outage(world, fault);
+    let until = (from + 8 * request).max(world.now() + ttl + KEPT_TTL);
+    Bounds { fault, request, ttl, from, until, observer: world.observer.clone() }
+}
+
+/// Two round trips for a request at a follower. Each thread may have to wait for the next step.
+fn request_time(world: &World) -> Duration {
+    2 * world.round_trip() + world.config.heartbeat_interval
+}
+
+/// The time from the start of a fault until another member leads. Zero if the leader stays.
+fn outage(world: &World, fault: Fault) -> Duration {
+    let config = &world.config;
+    let request = request_time(world);
     let handover = 2 * config.election_timeout + 2 * request;
-    let outage = match fault {
-        // An append counts as late after one second, and the leader then waits for one more election timeout.
+    match fault {
+        // Once an append is late, the leader waits for one more election timeout.
         Fault::HangingLeaderLog => {
-            (Duration::from_secs(1) + config.election_timeout + request).min(DISK_STALL_MAX)
-                + handover
+            (APPEND_LATE + config.election_timeout + request).min(DISK_STALL_MAX) + handover
         }
         Fault::HangingLeaderFlusher => DISK_STALL_MAX + handover + 4 * request,
         // The apply thread hangs at its first read, but the flusher may detect the hang earlier.
         Fault::HangingLeaderStore => config.request_timeout() + handover + 4 * request,
-        Fault::StarvedLeader | Fault::LeaderLosesLargeMessages => 8 * config.election_timeout,
+        // The round in which the fault begins may not count, and a round ends only when the leader runs.
+        Fault::StarvedLeader => {
+            let turn = STARVED_STEPS * world.step_time();
+            let turns = round(world).as_millis().div_ceil(turn.as_millis()) as u32;
+            (WINDOW_ROUNDS + 1) * turns * turn + handover
+        }
+        // A follower is stuck for a round, and the leader's probes are lost for another, before it asks for offers.
+        Fault::LeaderLosesLargeMessages => {
+            (2 + OFFERED_ROUNDS) * round(world) + 2 * request + handover
+        }
         _ => Duration::ZERO,
-    };
-    let from = world.now() + outage;
-    let until = (from + 8 * request).max(world.now() + Duration::from_secs(2 * KEPT_TTL as u64));
-    Bounds { fault, request, from, until, observer: world.observer.clone() }
+    }
 }
 
 fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
@@ -226,17 +252,10 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
         Fault::StarvedLeader => cluster.world.starved.push(cluster.hosts[leader].id),
         Fault::LeaderLosesLargeMessages => {
             cluster.world.narrow.push(cluster.hosts[leader].id);
-            put_large(cluster);
+            cluster.put_large();
         }
         Fault::SlowLeaderLog => delays.log = Duration::from_millis(1300),
-        Fault::SlowLeaderStore => {
-            (delays.store_write, delays.store_read) = (slow, slow);
-            // Without batches, each renewal of a lease with a checkpoint occupies a request until the leader has applied
-            // an entry, and the other leases wait. Real leases with checkpoints last for minutes, but these do not.
-            let has_checkpoints =
-                cluster.world.config.lease_checkpoint_interval.as_secs() < KEPT_TTL as u64;
-            cluster.world.renews_singly &= !has_checkpoints;
-        }
+        Fault::SlowLeaderStore => (delays.store_write, delays.store_read) = (slow, slow),
         Fault::HangingLeaderLog => delays.log = HANGS,
         Fault::HangingLeaderFlusher => delays.store_write = HANGS,
         Fault::HangingLeaderStore => (delays.store_write, delays.store_read) = (HANGS, HANGS),
@@ -264,17 +283,9 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
     }
 }
 
-/// Proposes an entry that is too large for a narrow link.
-pub(crate) fn put_large(cluster: &mut Cluster<'_>) {
-    let value = vec![1; NARROW_BYTES].into();
-    let put = Some(pb::PutRequest { key: "large".into(), value, ..Default::default() });
-    cluster.propose_as_root(InternalRaftRequest { put, ..Default::default() });
-}
-
 /// Restarts the stopped follower after a delay, and checks that it soon catches up from log entries or a snapshot.
 fn return_follower(cluster: &mut Cluster<'_>, follower: u64) {
-    let back_at = cluster.world.now() + Duration::from_secs(7);
-    cluster.run_until(HANGS, "time stands still", |cluster| cluster.world.now() >= back_at);
+    cluster.run_for(Duration::from_secs(7));
     let missed = cluster.leader().expect("the leader stays").member.node().commit();
     let at = follower as usize - 1;
     cluster.hosts[at].start(&mut cluster.world);
@@ -284,13 +295,13 @@ fn return_follower(cluster: &mut Cluster<'_>, follower: u64) {
     });
 }
 
-fn grant_leases(cluster: &mut Cluster<'_>) {
+fn grant_leases(cluster: &mut Cluster<'_>, kept_ttl: Duration) {
     for id in KEPT.chain(EXPIRING) {
-        let ttl = if KEPT.contains(&id) { KEPT_TTL } else { 1 };
+        let ttl = if KEPT.contains(&id) { kept_ttl.as_secs() as i64 } else { 1 };
         let lease_grant = Some(pb::LeaseGrantRequest { id, ttl });
         cluster.propose_as_root(InternalRaftRequest { lease_grant, ..Default::default() });
     }
-    cluster.run_until(cluster.world.config.request_timeout(), "no lease is granted", |cluster| {
+    cluster.eventually("no lease is granted", |cluster| {
         cluster.leader().is_some_and(|up| up.member.state.lessor().exists(EXPIRING.end - 1))
     });
 }
@@ -339,7 +350,7 @@ async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
 /// arrives.
 async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), String> {
     let observer = &bounds.observer;
-    let ttl = Duration::from_secs(KEPT_TTL as u64);
+    let ttl = bounds.ttl;
     // The product checkpoints only leases that last for minutes, which can afford to wait for a disk.
     let has_checkpoints = member.config.lease_checkpoint_interval < ttl;
     let has_slow_disk = !matches!(
@@ -390,4 +401,21 @@ async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), Stri
         }
     }
     Ok(())
+}
+
+#[test]
+fn deadlines_use_the_constants_of_the_product() {
+    let source = concat!(
+        include_str!("../../../consensus/src/node/stall.rs"),
+        include_str!("../../../consensus/src/node/fitness/mod.rs")
+    );
+    for definition in [
+        format!("APPEND_LATE: Duration = Duration::from_secs({});", APPEND_LATE.as_secs()),
+        format!("ROUND_MIN: Duration = Duration::from_secs({});", ROUND_MIN.as_secs()),
+        format!("WINDOW_ROUNDS: usize = {WINDOW_ROUNDS};"),
+        format!("OFFERED_ROUNDS: u32 = {OFFERED_ROUNDS};"),
+        format!("RESIGN_COOLDOWN_ROUNDS: u32 = {RESIGN_COOLDOWN_ROUNDS};"),
+    ] {
+        assert!(source.contains(&definition), "etched-consensus no longer has `{definition}`");
+    }
 }

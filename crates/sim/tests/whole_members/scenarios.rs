@@ -1,0 +1,144 @@
+//! Situations that random seeds reach too rarely. Each test first asserts that it has reached its situation.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use etched_consensus::{ConfChange, ConfChangeKind};
+use etched_fuzz::Rng;
+use etched_member::leases::stream::Renewals;
+use etched_member::state::member::MemberState;
+use etched_proto::etcdserverpb as pb;
+
+use crate::clients::{has_ended, spawn};
+use crate::cluster::{Cluster, HANGS, has_left};
+use crate::deadlines::{Fault, serve};
+use crate::exemptions::Exemption;
+use crate::faults::{LOOPBACK, ROUND_TRIP_150_MS, ROUND_TRIP_600_MS, run, run_with, term};
+use crate::plan::{Action, Kind};
+use crate::profile::add_learner;
+use crate::recovery::Recovery;
+use crate::requests;
+
+/// The seeds with which `Host::crash` kills only the process, and loses all unsynced data.
+const KILL: u64 = 0;
+const POWER_CUT: u64 = 1;
+
+#[test]
+fn a_sole_voter_that_repeats_a_term_has_sent_nothing_to_its_learner() {
+    run(1, LOOPBACK, 1, |cluster, _| {
+        add_learner(cluster);
+        let mut terms = Vec::new();
+        for delay in [HANGS, Duration::ZERO] {
+            cluster.hosts[0].crash(POWER_CUT, &cluster.world);
+            cluster.hosts[0].delays.log = delay;
+            cluster.hosts[0].start(&mut cluster.world);
+            cluster
+                .eventually("the sole voter does not lead", |cluster| cluster.leader().is_some());
+            terms.push(term(cluster));
+            cluster.run_for(cluster.world.config.election_timeout);
+        }
+        assert_eq!(terms[0], terms[1], "the first vote has reached the disk");
+    });
+}
+
+#[test]
+fn a_forced_cluster_continues_after_the_removed_leader_of_two_takes_the_quorum() {
+    let test = |cluster: &mut Cluster<'_>, _: &mut Rng| {
+        cluster.write();
+        let node_id = cluster.leader().unwrap().member.state.member_id;
+        let at = node_id as usize - 1;
+        let id = cluster.world.next_request(1);
+        let kind = ConfChangeKind::RemoveNode;
+        let change = ConfChange { id, kind, node_id, context: Bytes::new() };
+        cluster.leader().unwrap().reconfigure(change, &cluster.world);
+        cluster.eventually("the leader is not removed", |cluster| {
+            has_left(cluster.hosts[at].up.as_ref().unwrap(), node_id)
+        });
+        cluster.world.network.clear();
+        // A graceful stop writes the removal to the database.
+        let member = cluster.hosts[at].up.take().unwrap().member;
+        member.stop().unwrap();
+        cluster.hosts[at].crash(KILL, &cluster.world);
+        assert_eq!(cluster.recover(), Recovery::QuorumLost);
+        assert!(cluster.hosts[at].up.is_none(), "a removed member starts");
+        cluster.force_most_advanced();
+        assert_eq!(Exemption::WritesLostByForce.uses(), 0);
+        assert_eq!(cluster.leader().unwrap().member.state.reader.current_revision(), 3);
+    };
+    run_with(2, ROUND_TRIP_150_MS, 1, |_| (), test);
+}
+
+#[test]
+fn a_watch_resumes_if_enabling_authentication_closes_its_stream_with_queued_events() {
+    run(1, LOOPBACK, 1, |cluster, rng| {
+        for kind in [Kind::Watch; 20] {
+            cluster.act(&Action { step: 0, kind, seed: rng.next_u64() });
+        }
+        cluster.act(&Action { step: 0, kind: Kind::Receive, seed: 0 });
+        for _ in 0..10 {
+            let put = Some(pb::PutRequest { key: requests::any_key(rng), ..Default::default() });
+            cluster.propose_as_root(pb::InternalRaftRequest { put, ..Default::default() });
+        }
+        cluster.eventually("a put fails", |cluster| cluster.world.checks().outcome.revisions == 10);
+        cluster.act(&Action { step: 0, kind: Kind::EnableAuth, seed: 0 });
+        cluster.eventually("authentication stays off", |cluster| {
+            cluster.leader().unwrap().member.state.auth.is_enabled()
+        });
+        assert_eq!(cluster.world.checks().outcome.events, 0);
+        cluster.check_watches();
+        let outcome = cluster.world.checks().outcome;
+        assert!(outcome.closed > 0 && outcome.events > 0, "{outcome:?}");
+    });
+}
+
+#[test]
+fn a_member_elected_during_an_unbatched_renewal_renews_in_batches() {
+    const LEASES: i64 = 300;
+    async fn renew(member: Arc<MemberState>, leases: i64) -> Result<(), String> {
+        let mut renewals = Renewals::new(member);
+        renewals.add(&Vec::from_iter(1..=leases));
+        while !renewals.is_empty() {
+            renewals.next(&mut Vec::new()).await.map_err(|error| format!("{error:?}"))?;
+        }
+        Ok(())
+    }
+    run(3, ROUND_TRIP_150_MS, 1, |cluster, _| {
+        for id in 1..=LEASES {
+            let lease_grant = Some(pb::LeaseGrantRequest { id, ttl: 60 });
+            cluster.propose_as_root(pb::InternalRaftRequest { lease_grant, ..Default::default() });
+        }
+        cluster.eventually("no lease is granted", |cluster| {
+            cluster.running().all(|up| up.member.state.lessor().exists(LEASES))
+        });
+        cluster.world.renews_singly = true;
+        cluster.act(&Action { step: 0, kind: Kind::KillLeader, seed: 0 });
+        let mut clients: Vec<_> =
+            cluster.running().map(|up| spawn(up, |member| renew(member, 2))).collect();
+        cluster.eventually("no election", |cluster| cluster.leader().is_some());
+        assert!(!clients.iter_mut().any(has_ended), "a renewal has ended before the election");
+        cluster.eventually("a renewal hangs", |_| {
+            clients.retain_mut(|client| !has_ended(client));
+            clients.is_empty()
+        });
+        let mut client = spawn(cluster.leader().unwrap(), |member| renew(member, LEASES));
+        let limit = 3 * cluster.world.round_trip();
+        cluster.run_until(limit, "the leader does not batch", |_| has_ended(&mut client));
+    });
+}
+
+#[test]
+fn leases_with_checkpoints_are_kept_by_a_far_leader_with_a_slow_store() {
+    let interval = Duration::from_secs(3);
+    run_with(
+        3,
+        ROUND_TRIP_600_MS,
+        1,
+        |config| config.lease_checkpoint_interval = interval,
+        |cluster, rng| {
+            serve(cluster, Fault::SlowLeaderStore, rng);
+            assert!(cluster.world.checks().outcome.checkpoints > 0, "no lease has a checkpoint");
+            cluster.calm();
+        },
+    );
+}
