@@ -39,6 +39,40 @@ pub(crate) enum Exemption {
     WipedMembersFormCluster,
     /// Soon after a start, a member whose leases differ is not repaired.
     DifferentLeasesTolerated,
+    /// A split vote delays the next leader.
+    SplitVote,
+    /// A call fails after the last fault has ended, but before all members have served for a second.
+    ErrorWhileRecovering,
+    /// A call is late because changes of users have forced it to repeat its attempt.
+    RepeatedLogins,
+    /// A member without a quorum accepts an invalidated token for a call that it serves alone.
+    StaleRights,
+    /// Enabling authentication ends a stream or a waiting call.
+    StreamEndedByEnablingAuth,
+    /// A promotion times out because the leader has forgotten the token that a follower forwards.
+    PromotionWithLostToken,
+    /// A write on a half-closed connection does not wait until its member knows the token.
+    HalfClosedWriteCanceled,
+    /// An Unlock on a half-closed connection is not repeated after its member has caught up.
+    HalfClosedUnlockCanceled,
+    /// Short of memory, a compaction aborts a RangeStream with the code `Internal`.
+    AbortedRangeStream,
+    /// Short of memory, a large response to a slow client fails.
+    SlowResponseCanceled,
+    /// A compaction cancels a watcher that is only a few revisions behind, because its queue is full.
+    ShortWatchQueue,
+    /// An event lacks its previous value, which a compaction has removed.
+    CompactedPreviousValue,
+    /// An Unlock that was delayed on its way to a member releases a later lock with the same lease.
+    LateUnlock,
+    /// The key of an abandoned Lock or Campaign stays, because it became the oldest before its member could delete it.
+    AbandonedKeyStays,
+    /// A client without keep-alive pings loses its lease at a member that has fallen silent.
+    LeaseLostInSilence,
+    /// A client with a password loses its lease to slow logins, or to the cycle of two endpoints.
+    LeaseLostToLogins,
+    /// A short lease expires while its client logs in after authentication is enabled.
+    LeaseLostToFirstLogin,
 }
 
 /// An exemption, the section of `docs` that describes it, and the highest percentage of seeds that may use it.
@@ -58,6 +92,51 @@ const TABLE: &[Row] = &[
     (Exemption::WipedMemberServesAlone, "REPAIR.md#limits-of-detection", 5),
     (Exemption::WipedMembersFormCluster, "REPAIR.md#undetected-volume-loss", 25),
     (Exemption::DifferentLeasesTolerated, "REPAIR.md#limits-of-detection", 20),
+    (Exemption::SplitVote, "RELIABILITY.md#known-gaps", 10),
+    (
+        Exemption::ErrorWhileRecovering,
+        "decisions/0033-clusters-are-simulated-in-one-thread.md#limits-shared-with-etcd",
+        60,
+    ),
+    (
+        Exemption::RepeatedLogins,
+        "decisions/0033-clusters-are-simulated-in-one-thread.md#limits-shared-with-etcd",
+        2,
+    ),
+    (Exemption::StaleRights, "RELIABILITY.md#revoked-permissions", 5),
+    (Exemption::StreamEndedByEnablingAuth, "COMPAT.md#authentication", 20),
+    (
+        Exemption::PromotionWithLostToken,
+        "decisions/0033-clusters-are-simulated-in-one-thread.md#limits-shared-with-etcd",
+        2,
+    ),
+    (Exemption::HalfClosedWriteCanceled, "COMPAT.md#json-gateway-and-http", 25),
+    (Exemption::HalfClosedUnlockCanceled, "COMPAT.md#json-gateway-and-http", 15),
+    (Exemption::AbortedRangeStream, "LIMITS.md#a-watch-read-or-snapshot-fails", 2),
+    (Exemption::SlowResponseCanceled, "LIMITS.md#a-watch-read-or-snapshot-fails", 2),
+    (Exemption::ShortWatchQueue, "LIMITS.md#a-watch-read-or-snapshot-fails", 5),
+    (
+        Exemption::CompactedPreviousValue,
+        "decisions/0033-clusters-are-simulated-in-one-thread.md#limits-shared-with-etcd",
+        10,
+    ),
+    (
+        Exemption::LateUnlock,
+        "decisions/0160-a-repeated-lock-puts-its-key-again.md#what-it-costs",
+        2,
+    ),
+    (
+        Exemption::AbandonedKeyStays,
+        "decisions/0160-a-repeated-lock-puts-its-key-again.md#what-it-costs",
+        30,
+    ),
+    (Exemption::LeaseLostInSilence, "FAILOVER.md#a-member-that-cannot-serve", 10),
+    (Exemption::LeaseLostToLogins, "FAILOVER.md#a-member-that-cannot-serve", 5),
+    (
+        Exemption::LeaseLostToFirstLogin,
+        "decisions/0033-clusters-are-simulated-in-one-thread.md#limits-shared-with-etcd",
+        2,
+    ),
 ];
 
 /// The number of seeds by which a run may exceed a maximum rate, so that a short run does not fail by chance.
@@ -80,6 +159,14 @@ impl Exemption {
     /// Returns how often this thread has used the exemption since the last [`take`].
     pub(crate) fn uses(self) -> u64 {
         COUNTS.with_borrow(|counts| counts.get(&self.name()).copied().unwrap_or_default())
+    }
+
+    /// Records one use if `applies` is true, and returns that value.
+    pub(crate) fn covers(self, applies: bool) -> bool {
+        if applies {
+            self.count();
+        }
+        applies
     }
 
     fn name(self) -> String {

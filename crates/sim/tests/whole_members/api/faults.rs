@@ -28,6 +28,16 @@ pub(super) async fn inject(world: &Rc<World>, fault: Fault, rng: &mut Rng) {
     let is_long = rng.chance(if world.settings.fault_count == 1 { 55 } else { 15 });
     let shortest = millis(rng, if is_long { &[11_000] } else { &[20, 300, 1500, 4000, 4000] });
     let time = shortest + below(rng, shortest / 2);
+    inject_at(world, fault, machine, time, rng).await;
+}
+
+pub(super) async fn inject_at(
+    world: &Rc<World>,
+    fault: Fault,
+    machine: &Machine,
+    time: Duration,
+    rng: &mut Rng,
+) {
     world.log(format_args!("{fault:?} at m{} for {time:?}", machine.number));
     world.count("faults", 1);
     // These have more than one target, or strike at an unknown time.

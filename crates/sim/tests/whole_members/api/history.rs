@@ -1,19 +1,23 @@
-//! The true history of the cluster, as reported by the first member to apply each entry. Clients check their responses
-//! against it.
+//! The true history of the cluster. The model computes it from the committed entries, and every member must apply each
+//! entry with the model's result. Clients check their responses against it.
 //!
-//! Revisions put all writes in one order. The calls are therefore linearizable if each response matches the history at
-//! its revision, and that revision is at least as high as any that a client had seen before the call began.
+//! The log puts all writes in one order. The calls are therefore linearizable if each response is the model's result at
+//! a point of the log between the start and the end of its call.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use etched_apply::error::Error;
+use etched_cluster::member::Member;
 use etched_member::raft::stepped::Journal;
 use etched_proto::etcdserverpb::{InternalRaftRequest, ResponseHeader};
-use etched_proto::mvccpb::event::EventType;
 use etched_proto::mvccpb::{Event, KeyValue};
-use etched_wal::EntryKind;
+use etched_wal::{Entry, EntryKind};
 use prost::Message as _;
 use tokio::time::Instant;
+
+use super::client::Place;
+use super::model::{Access, Caller, Command, Model, Span, UserCommand};
 
 /// The name of the user, and of the role, whose permissions change during a run.
 pub(super) const GUEST: &str = "guest";
@@ -23,28 +27,8 @@ pub(super) const SECRETS: &str = "s/";
 pub(super) const KEYS: &str = "k/";
 /// The prefix of the keys that bursts write. Their values are numbered too.
 pub(super) const BULK: &str = "b/";
-
-/// A range of keys, as in a request.
-#[derive(Debug, Clone)]
-pub(super) struct Span {
-    pub(super) key: Bytes,
-    pub(super) end: Bytes,
-}
-
-impl Span {
-    pub(super) fn key(key: impl Into<Bytes>) -> Self {
-        Self { key: key.into(), end: Bytes::new() }
-    }
-
-    /// `prefix` must end in a slash.
-    pub(super) fn prefix(prefix: &str) -> Self {
-        Self { key: prefix.to_owned().into(), end: prefix.replace('/', "0").into() }
-    }
-
-    fn contains(&self, key: &Bytes) -> bool {
-        *key == self.key || (&self.key..&self.end).contains(&key)
-    }
-}
+/// The highest prefix, so a deletion from here to the end of all keys spares the others. Its values are numbered too.
+pub(super) const LAST: &str = "x/";
 
 #[derive(Default)]
 pub(super) struct Lease {
@@ -64,8 +48,6 @@ pub(super) struct Revocation {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Rights {
     pub(super) is_auth_enabled: bool,
-    pub(super) has_permission: bool,
-    pub(super) has_role: bool,
     /// The store's revision at which the guest lost its permissions, or `None` while it has them.
     pub(super) denied_since: Option<i64>,
     /// How often the guest has regained its rights.
@@ -74,11 +56,15 @@ pub(super) struct Rights {
 
 #[derive(Default)]
 pub(super) struct History {
-    index: u64,
+    pub(super) model: Model,
+    /// The last entry that any member has applied.
+    pub(super) index: u64,
+    /// The indexes that each process has reached, and when.
+    progress: BTreeMap<Place, Vec<(Instant, u64)>>,
+    /// The members from each index on.
+    members: Vec<(u64, Vec<Member>)>,
     /// The events of each revision.
     events: BTreeMap<i64, Vec<Event>>,
-    /// The values of each key by revision. None is a deletion.
-    versions: BTreeMap<Bytes, BTreeMap<i64, Option<KeyValue>>>,
     /// When each machine first applied each revision. A machine has no entry for revisions that it received in a
     /// snapshot.
     applied_at: BTreeMap<i64, BTreeMap<usize, Instant>>,
@@ -86,7 +72,6 @@ pub(super) struct History {
     values: BTreeSet<Bytes>,
     /// The highest revision that any client has seen.
     pub(super) seen: i64,
-    pub(super) compacted: i64,
     pub(super) leases: BTreeMap<i64, Lease>,
     pub(super) rights: Rights,
     pub(super) password_changes: u64,
@@ -95,78 +80,118 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Records the entries that a machine has just applied.
-    pub(super) fn record(&mut self, machine: usize, journal: Journal) {
+    /// Checks and records the entries that a process has just applied. `members` returns its members after them.
+    pub(super) fn record(
+        &mut self,
+        place: Place,
+        journal: Journal,
+        members: impl FnOnce() -> Vec<Member>,
+    ) {
+        let Some(last) = journal.entries.last().map(|(entry, ..)| entry.index) else { return };
+        let changes_members =
+            |entry: &Entry| entry.index > self.index && entry.kind != EntryKind::Normal;
+        if self.members.is_empty() || journal.entries.iter().any(|it| changes_members(&it.0)) {
+            self.members.push((last, members()));
+        }
         for (entry, error, revision) in journal.entries {
-            if entry.index > self.index {
-                self.index = entry.index;
-                if entry.kind == EntryKind::Normal && error.is_none() {
-                    self.follow(
-                        InternalRaftRequest::decode(entry.data).expect("a request"),
-                        revision,
-                    );
+            let index = entry.index;
+            if index > self.index {
+                self.index = index;
+                if entry.kind == EntryKind::Normal {
+                    self.follow(index, InternalRaftRequest::decode(entry.data).expect("a request"));
                 }
             }
+            self.check_result(index, error, revision);
         }
+        self.progress.entry(place).or_default().push((Instant::now(), last));
         for records in journal.records.chunk_by(|one, other| one.0.main == other.0.main) {
             let revision = records[0].0.main;
             let events: Vec<Event> = records.iter().map(crate::checks::event).collect();
-            self.applied_at.entry(revision).or_default().entry(machine).or_insert(Instant::now());
-            match self.events.get(&revision) {
-                Some(known) => assert!(*known == events, "members differ: revision {revision}"),
-                None => self.add(revision, events),
-            }
+            let times = self.applied_at.entry(revision).or_default();
+            times.entry(place.machine).or_insert(Instant::now());
+            let is_expected = self.events.get(&revision) == Some(&events);
+            assert!(is_expected, "a member's events differ from the model: revision {revision}");
         }
     }
 
-    fn add(&mut self, revision: i64, events: Vec<Event>) {
-        assert_eq!(revision, self.revision() + 1, "revisions have a gap");
-        for event in &events {
-            let kv = event.kv.as_ref().expect("an event has a key");
-            let value = (event.r#type() == EventType::Put).then(|| kv.clone());
-            if value.is_some()
-                && [KEYS, SECRETS, BULK].iter().any(|it| kv.key.starts_with(it.as_bytes()))
-            {
-                let id = number_of(&kv.value);
-                assert!(
-                    self.values.insert(id.clone()),
-                    "a write is doubled or was refused: {id:?}"
-                );
-            }
-            self.versions.entry(kv.key.clone()).or_default().insert(revision, value);
+    fn check_result(&self, index: u64, error: Option<Error>, revision: i64) {
+        let logged = self.model.entries_after(index - 1).first().filter(|it| it.index == index);
+        let command = logged.map(|it| &it.command);
+        if let Some(logged) = logged {
+            let expected = logged.result.as_ref().err().copied();
+            assert_eq!(error, expected, "an entry's result differs from the model: {command:?}");
         }
-        self.events.insert(revision, events);
+        let expected = self.model.states_since(index)[0].revision;
+        assert_eq!(revision, expected, "an entry's revision differs from the model: {command:?}");
     }
 
-    fn follow(&mut self, request: InternalRaftRequest, revision: i64) {
-        if let Some(compaction) = &request.compaction {
-            self.compacted = compaction.revision;
+    fn follow(&mut self, index: u64, mut request: InternalRaftRequest) {
+        let header = request.header.take().unwrap_or_default();
+        let Some(command) = Command::from_entry(request) else { return };
+        let caller = Caller { name: &header.username, revision: header.auth_revision };
+        let Ok(events) = self.model.apply(index, caller, command.clone()) else { return };
+        let revision = self.revision();
+        if !events.is_empty() {
+            self.events.insert(revision, events);
         }
-        if let Some(grant) = &request.lease_grant {
-            self.leases.insert(grant.id, Lease::default());
+        for id in numbers_of(&command) {
+            assert!(self.values.insert(id.clone()), "a write is doubled or was refused: {id:?}");
         }
-        if let Some(revoke) = &request.lease_revoke {
-            let lease = self.leases.get_mut(&revoke.id).expect("it was granted");
-            lease.revoked = Some(Revocation { at: Instant::now(), revision });
-            lease.check(revoke.id);
+        match command {
+            Command::Grant { id, .. } => _ = self.leases.insert(id, Lease::default()),
+            Command::Revoke(id) => {
+                let lease = self.leases.get_mut(&id).expect("it was granted");
+                lease.revoked = Some(Revocation { at: Instant::now(), revision });
+                lease.check(id);
+            }
+            Command::Users(change) => self.follow_rights(&change),
+            _ => {}
         }
-        self.password_changes += u64::from(request.auth_user_change_password.is_some());
+    }
+
+    fn follow_rights(&mut self, change: &UserCommand) {
+        self.password_changes += u64::from(*change == UserCommand::ChangePassword(GUEST.into()));
+        let state = self.model.current();
         let rights = &mut self.rights;
-        rights.is_auth_enabled |= request.auth_enable.is_some();
-        rights.has_permission |=
-            request.auth_role_grant_permission.is_some_and(|it| it.name == GUEST);
-        rights.has_permission &= request.auth_role_revoke_permission.is_none();
-        rights.has_role |= request.auth_user_grant_role.is_some_and(|it| it.user == GUEST);
-        rights.has_role &= request.auth_user_revoke_role.is_none();
-        if rights.is_auth_enabled && !(rights.has_permission && rights.has_role) {
-            rights.denied_since.get_or_insert(revision);
+        rights.is_auth_enabled = state.users.is_enabled;
+        let is_permitted = state.users.permits(GUEST, Access::Read, &Span::prefix(SECRETS));
+        if rights.is_auth_enabled && !is_permitted {
+            rights.denied_since.get_or_insert(state.revision);
         } else if rights.denied_since.take().is_some() {
             rights.grants += 1;
         }
     }
 
     pub(super) fn revision(&self) -> i64 {
-        self.events.last_key_value().map_or(1, |(revision, _)| *revision)
+        self.model.current().revision
+    }
+
+    pub(super) fn compacted(&self) -> i64 {
+        self.model.current().compacted
+    }
+
+    /// The last entry that a process had applied before `time`. A snapshot or a restart may have brought it further.
+    pub(super) fn known_at(&self, place: Place, time: Instant) -> u64 {
+        let steps = self.progress.get(&place).map_or(&[][..], Vec::as_slice);
+        steps[..steps.partition_point(|(at, _)| *at < time)].last().map_or(0, |(_, index)| *index)
+    }
+
+    /// The last entry that any member had applied before `time`.
+    pub(super) fn index_at(&self, time: Instant) -> u64 {
+        self.progress.keys().map(|place| self.known_at(*place, time)).max().unwrap_or_default()
+    }
+
+    /// The lists of members at `index` and later.
+    pub(super) fn members_since(&self, index: u64) -> impl Iterator<Item = &[Member]> {
+        let first = self.members.partition_point(|(from, _)| *from <= index).saturating_sub(1);
+        self.members[first..].iter().map(|(_, members)| &members[..])
+    }
+
+    /// Whether a revision has deleted a key and put it again.
+    pub(super) fn has_recreated_key(&self, revision: i64) -> bool {
+        let events = self.events.get(&revision).into_iter().flatten();
+        let mut keys = BTreeSet::new();
+        !events.flat_map(|event| &event.kv).all(|kv| keys.insert(&kv.key))
     }
 
     /// Checks that a response is not older than `floor`, and returns its revision.
@@ -178,19 +203,19 @@ impl History {
         revision
     }
 
-    /// Records that a client was told that this value was not written.
-    pub(super) fn refuse(&mut self, value: &Bytes) {
-        let id = number_of(value);
-        assert!(self.values.insert(id.clone()), "a refused write was applied: {id:?}");
+    /// Records that a client was told that this write has had no effect.
+    pub(super) fn refuse(&mut self, command: &Command) {
+        for id in numbers_of(command) {
+            assert!(self.values.insert(id.clone()), "a refused write was applied: {id:?}");
+        }
     }
 
     pub(super) fn get(&self, key: &Bytes, revision: i64) -> Option<KeyValue> {
-        self.versions.get(key)?.range(..=revision).next_back()?.1.clone()
+        self.model.versions.get(key, revision)
     }
 
     pub(super) fn range(&self, span: &Span, revision: i64) -> Vec<KeyValue> {
-        let keys = self.versions.keys().filter(|key| span.contains(key));
-        keys.filter_map(|key| self.get(key, revision)).collect()
+        self.model.versions.range(span, revision)
     }
 
     /// The events of some keys at the revisions `from..=upto`.
@@ -202,8 +227,7 @@ impl History {
 
     /// Returns the revision that deleted this generation of a key.
     pub(super) fn deletion(&self, kv: &KeyValue) -> Option<i64> {
-        let mut later = self.versions[&kv.key].range(kv.create_revision..);
-        later.find(|(_, value)| value.is_none()).map(|(revision, _)| *revision)
+        self.model.versions.deletion(kv)
     }
 
     /// Returns the time at which a revision was first applied on any machine.
@@ -244,6 +268,8 @@ impl Lease {
     }
 }
 
-fn number_of(value: &Bytes) -> Bytes {
-    value.slice(..value.iter().position(|byte| *byte == b':').expect("a numbered value"))
+/// The unique numbers of the values in all branches of a write. Locks and elections have none.
+fn numbers_of(command: &Command) -> Vec<Bytes> {
+    let number = |value: &Bytes| Some(value.slice(..value.iter().position(|byte| *byte == b':')?));
+    command.puts().into_iter().filter_map(|put| number(&put.value)).collect()
 }

@@ -6,7 +6,7 @@
 //! | all at one machine | the clients of the other machines, after a failover |
 //! | a single one | also the clients that are steered away from that machine |
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ use super::plan::Fault;
 
 /// After this time without a fault, a cluster must work. It covers an election, a snapshot, and a request timeout.
 const RECOVERY: Duration = Duration::from_secs(8);
+/// Once all members serve again, their clients and peers have reconnected after this time.
+const RECONNECTION: Duration = Duration::from_secs(1);
 /// A single member only has to start, and its clients to reconnect.
 const RECOVERY_ALONE: Duration = Duration::from_secs(2);
 /// The other members have replaced a lost leader after this time, even if the first election has failed.
@@ -47,6 +49,8 @@ pub(super) struct Liveness {
     split_votes: RefCell<BTreeMap<u64, Instant>>,
     /// The terms that have had a leader.
     won: RefCell<BTreeSet<u64>>,
+    /// Since when all faults have been repaired and all members have served.
+    recovered_at: Cell<Option<Instant>>,
 }
 
 impl Liveness {
@@ -57,6 +61,7 @@ impl Liveness {
             candidates: RefCell::default(),
             split_votes: RefCell::default(),
             won: RefCell::default(),
+            recovered_at: Cell::new(None),
         }
     }
 
@@ -73,6 +78,19 @@ impl Liveness {
         self.split_votes.borrow_mut().remove(&term);
     }
 
+    /// Notes whether the cluster serves, if it is recovering from a fault.
+    pub(super) fn record_recovery(&self, is_serving: impl FnOnce() -> bool) {
+        let now = Instant::now();
+        if self.is_repaired_since(now) && !self.is_healthy_since(now) {
+            self.recovered_at.update(|at| at.or(Some(now)).filter(|_| is_serving()));
+        }
+    }
+
+    /// Whether the cluster has visibly recovered before `time`. That ends the excuse for calls that begin later.
+    pub(super) fn has_recovered_before(&self, time: Instant) -> bool {
+        self.recovered_at.get().is_some_and(|at| at + RECONNECTION <= time)
+    }
+
     /// The numbers of elections with a winner, and of split votes.
     pub(super) fn elections(&self) -> (usize, usize) {
         (self.won.borrow().len(), self.split_votes.borrow().len())
@@ -87,6 +105,7 @@ impl Liveness {
     pub(super) async fn during(&self, disturbance: Disturbance, effect: impl Future<Output = ()>) {
         let at = self.all.borrow().len();
         self.all.borrow_mut().push(disturbance);
+        self.recovered_at.take();
         effect.await;
         self.all.borrow_mut()[at].ended = Some(Instant::now());
     }
@@ -125,16 +144,11 @@ impl Liveness {
         self.sole(time).filter(|it| it.began + age <= time && Instant::now() < it.until)
     }
 
-    /// Whether all faults since `time` have hit the same member of a cluster, and none has left its clients in silence.
+    /// Whether all faults since `time` have hit the same member of a cluster.
     pub(super) fn has_one_victim_since(&self, time: Instant) -> bool {
         let faults = self.since(time);
-        let is_silent = |it: &Disturbance| {
-            matches!(it.fault, Fault::PowerCut | Fault::Freeze | Fault::StallConnections)
-        };
         self.size > 1
-            && faults
-                .iter()
-                .all(|it| it.machine.is_some() && it.machine == faults[0].machine && !is_silent(it))
+            && faults.iter().all(|it| it.machine.is_some() && it.machine == faults[0].machine)
     }
 
     /// Whether `machine` has belonged to a working quorum since `time`, while another machine had faults.
@@ -157,6 +171,11 @@ impl Liveness {
 impl Disturbance {
     pub(super) fn is_of_disk(&self) -> bool {
         matches!(self.fault, Fault::SlowDisk | Fault::HangLog | Fault::HangApply)
+    }
+
+    /// Whether the fault leaves clients without a response or an error.
+    pub(super) fn is_silent(&self) -> bool {
+        matches!(self.fault, Fault::PowerCut | Fault::Freeze | Fault::StallConnections)
     }
 
     /// Whether the member runs, and notices that it cannot serve.

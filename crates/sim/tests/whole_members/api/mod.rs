@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! seed ──> plan ──> workloads ──> client ──pipe──> server: connection, handlers, member ──Wires──> other members
-//!            └────> faults            └── each response is compared with ──> history <── what members apply
+//!            └────> faults            └── each response and error is checked against ──> history <── model <── log
 //! ```
 //! Each run has its own process, for the reason given in [`entropy`]. `ETCHED_SIM_LOG=1` prints every call and fault of
 //! a run.
@@ -11,11 +11,14 @@
 mod client;
 mod entropy;
 mod faults;
+mod generator;
 mod history;
 mod liveness;
 mod machine;
+mod model;
 mod plan;
 mod proxy;
+mod scenarios;
 mod script;
 mod server;
 mod workloads;
@@ -25,12 +28,16 @@ use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::exemptions::Usage;
 use crate::{seeds, shrink};
+use plan::Plan;
 
-/// The seeds that every test run uses. Together they find the bugs of `xtask/bugs/bugs.toml` that no other test in
-/// the gate finds, and repeat situations that a check once judged wrongly. After a change to the plan or the workloads,
+/// Every test run uses the seeds from 1 to this number.
+const FIXED_SEEDS: u64 = 4;
+/// Every test run also uses these seeds, which find the bugs of `xtask/bugs/bugs.toml` that need rare timing. Their plans
+/// are not widened, so a change to the generated requests keeps them valid. After a change to the other workloads,
 /// `cargo xtask bugs` reports new seeds.
-const FIXED_SEEDS: [u64; 41] = [
+const BUG_SEEDS: [u64; 34] = [
     6_632_605,
     14_067_007,
     57_317_350,
@@ -41,13 +48,10 @@ const FIXED_SEEDS: [u64; 41] = [
     134_738_273,
     136_624_131,
     157_159_245,
-    160_082_769,
     171_396_755,
     173_488_243,
-    210_216_700,
     271_081_063,
     351_194_337,
-    360_019_378,
     395_633_632,
     432_054_385,
     437_994_392,
@@ -55,20 +59,16 @@ const FIXED_SEEDS: [u64; 41] = [
     475_263_416,
     497_626_892,
     552_249_217,
-    570_173_354,
     623_361_895,
     651_775_165,
     669_394_585,
-    721_804_841,
     738_243_172,
     749_000_636,
     750_963_122,
     770_500_397,
     824_895_398,
-    833_224_484,
     839_951_835,
     888_968_057,
-    906_502_580,
     908_355_081,
     922_099_237,
     940_702_022,
@@ -77,6 +77,8 @@ const FIXED_SEEDS: [u64; 41] = [
 const TEST: &str = "api::simulated_clients_get_what_is_promised";
 /// Tells a child process which actions of its seed to run, as a JSON list of their numbers.
 const ACTIONS: &str = "ETCHED_SIM_ACTIONS";
+/// Names a scenario, which replaces the actions of the seed.
+const SCENARIO: &str = "ETCHED_SIM_SCENARIO";
 /// Precedes the outcome in the output of a child process.
 const OUTCOME: &str = "outcome: ";
 /// Maximum number of runs spent on shrinking a failure.
@@ -87,11 +89,29 @@ const REAL_TIME_MAX: Duration = Duration::from_secs(600);
 /// Event counts by name. The entry `trace` holds a checksum of the whole run.
 type Outcome = BTreeMap<String, u64>;
 
-/// Runs the given actions of a seed in a new process. Returns the failure message if a check fails.
-fn attempt(seed: u64, actions: &[usize]) -> Result<Outcome, String> {
+/// A seed, and the name of the scenario that it runs, if any.
+#[derive(Debug, Clone, Copy)]
+struct Case<'a> {
+    seed: u64,
+    scenario: Option<&'a str>,
+}
+
+impl Case<'_> {
+    fn plan(self) -> Plan {
+        match self.scenario {
+            Some(name) => scenarios::plan(name, self.seed),
+            None if BUG_SEEDS.contains(&self.seed) => Plan::new(self.seed),
+            None => Plan::new(self.seed).widen(),
+        }
+    }
+}
+
+/// Runs the given actions of a case in a new process. Returns the failure message if a check fails.
+fn attempt(case: Case<'_>, actions: &[usize]) -> Result<Outcome, String> {
     let mut child = Command::new(std::env::current_exe().expect("this program"));
     child.args(["--exact", TEST, "--nocapture"]).stdin(Stdio::null());
-    child.env("ETCHED_SEED", seed.to_string()).env(ACTIONS, format!("{actions:?}"));
+    child.env("ETCHED_SEED", case.seed.to_string()).env(ACTIONS, format!("{actions:?}"));
+    child.envs(case.scenario.map(|name| (SCENARIO, name)));
     let ended = child.output().expect("a process");
     let output = String::from_utf8_lossy(&ended.stdout);
     if crate::number("ETCHED_SIM_LOG").is_some() {
@@ -103,22 +123,24 @@ fn attempt(seed: u64, actions: &[usize]) -> Result<Outcome, String> {
     }
 }
 
-/// Runs a seed. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
-fn run(seed: u64) -> Outcome {
-    let plan = plan::Plan::new(seed);
+/// Runs a case. If it fails, prints the fewest actions that lead to the same failure, unless `ETCHED_SHRINK` is 0.
+fn run(case: Case<'_>) -> Outcome {
+    let plan = case.plan();
     let all: Vec<usize> = (0..plan.actions.len()).collect();
-    attempt(seed, &all).unwrap_or_else(|failure| {
-        println!("ETCHED_SEED={seed} fails, and that seed alone repeats it: {failure}");
-        assert_ne!(crate::number("ETCHED_SHRINK"), Some(0), "ETCHED_SEED={seed} fails");
-        let fails = |fewer: &[usize]| attempt(seed, fewer).err();
+    attempt(case, &all).unwrap_or_else(|failure| {
+        let scenario = case.scenario.map(|name| format!("{SCENARIO}={name} "));
+        let name = format!("{}ETCHED_SEED={}", scenario.unwrap_or_default(), case.seed);
+        println!("{name} fails, and that seed alone repeats it: {failure}");
+        assert_ne!(crate::number("ETCHED_SHRINK"), Some(0), "{name} fails");
+        let fails = |fewer: &[usize]| attempt(case, fewer).err();
         let (fewer, failure) = shrink::fewest(all, &failure, SHRINK_RUNS_MAX, fails);
         let actions: Vec<_> = fewer.iter().map(|at| format!("{:?}", plan.actions[*at])).collect();
-        panic!("ETCHED_SEED={seed} {ACTIONS}='{fewer:?}': {failure}\n{}", actions.join("\n"));
+        panic!("{name} {ACTIONS}='{fewer:?}': {failure}\n{}", actions.join("\n"));
     })
 }
 
 /// The child's side of [`attempt`].
-fn run_here(seed: u64, actions: &[usize]) {
+fn run_here(case: Case<'_>, actions: &[usize]) {
     // Install a hook, because tokio would otherwise swallow a task's panic.
     std::panic::set_hook(Box::new(|panic| {
         // A debug assertion of h2 can fail when a kill drops a connection, which a real kill does not.
@@ -131,8 +153,8 @@ fn run_here(seed: u64, actions: &[usize]) {
         eprintln!("{panic}");
         std::process::exit(1);
     }));
-    entropy::fix(seed);
-    let mut plan = plan::Plan::new(seed);
+    entropy::fix(case.seed);
+    let mut plan = case.plan();
     plan.actions = actions.iter().map(|at| plan.actions[*at]).collect();
     let (sender, outcome) = std::sync::mpsc::channel();
     let thread = std::thread::Builder::new().stack_size(64 << 20);
@@ -143,24 +165,52 @@ fn run_here(seed: u64, actions: &[usize]) {
 
 #[test]
 fn simulated_clients_get_what_is_promised() {
+    let scenario = std::env::var(SCENARIO).ok();
+    let case = |seed| Case { seed, scenario: scenario.as_deref() };
     if let Ok(actions) = std::env::var(ACTIONS) {
         let actions: Vec<usize> = serde_json::from_str(&actions).expect("a list of numbers");
-        return run_here(crate::number("ETCHED_SEED").expect("a seed"), &actions);
+        return run_here(case(crate::number("ETCHED_SEED").expect("a seed")), &actions);
     }
     let began = Instant::now();
     let mut all = Outcome::new();
-    seeds::run_in_parallel(seeds::selected(0, &FIXED_SEEDS), run, |outcome| {
+    let mut usage = Usage::default();
+    let mut add = |outcome: Outcome| {
+        usage.add(&outcome);
         for (name, count) in outcome.into_iter().filter(|(name, _)| name != "trace") {
             *all.entry(name).or_default() += count;
         }
-    });
-    println!("in {:?}: {all:?}", began.elapsed());
+    };
+    let seeds = seeds::selected(FIXED_SEEDS, &BUG_SEEDS);
+    seeds::run_in_parallel(seeds, |seed| run(case(seed)), &mut add);
+    if seeds::are_fixed() {
+        let run_scenario = |number| scenarios::run_until_reached(number as usize, run);
+        seeds::run_in_parallel(0..scenarios::COUNT as u64, run_scenario, add);
+    }
+    print!("{}{}", summary(&all, began.elapsed()), usage.summary());
+    usage.check();
     // A split vote excuses a late leader, so a fault that makes them common must fail here.
     let count = |name| all.get(name).copied().unwrap_or_default();
     assert!(count("split votes") <= 8 + count("elections") / 8, "too many split votes: {all:?}");
     if seeds::are_fixed() {
         check_enough_happens(&all);
     }
+}
+
+/// Returns the main counters, one subject on each line.
+fn summary(all: &Outcome, time: Duration) -> String {
+    const LINES: [&[&str]; 7] = [
+        &["calls", "JSON calls", "proxied calls", "calls without a deadline"],
+        &["reads", "writes", "generated requests", "races"],
+        &["errors as in the model", "errors from logins", "errors from faults"],
+        &["errors from members", "errors from lost locks", "errors from clients"],
+        &["events", "progress notifications", "compacted watches"],
+        &["renewals", "wins", "abandoned keys", "denials"],
+        &["faults", "elections", "split votes", "snapshots"],
+    ];
+    let counter = |name: &&str| format!("{} {name}", all.get(*name).copied().unwrap_or_default());
+    let line =
+        |names: &[&str]| format!("  {}\n", Vec::from_iter(names.iter().map(counter)).join(", "));
+    format!("API: {} in {time:.1?}\n{}", counter(&"seeds"), LINES.map(line).concat())
 }
 
 fn check_enough_happens(all: &Outcome) {
@@ -172,6 +222,9 @@ fn check_enough_happens(all: &Outcome) {
         ("failed calls", 50),
         ("writes", 200),
         ("reads", 80),
+        ("generated requests", 100),
+        ("races", 10),
+        ("errors as in the model", 50),
         ("events", 50),
         ("progress notifications", 20),
         ("renewals", 50),
@@ -189,6 +242,7 @@ fn check_enough_happens(all: &Outcome) {
 #[test]
 fn one_seed_gives_one_run_of_the_whole_server() {
     for seed in seeds::selected(1, &[]) {
-        assert_eq!(run(seed), run(seed), "ETCHED_SEED={seed}");
+        let case = Case { seed, scenario: None };
+        assert_eq!(run(case), run(case), "ETCHED_SEED={seed}");
     }
 }

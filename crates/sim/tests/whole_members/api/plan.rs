@@ -11,14 +11,20 @@ use etched_member::state::config::{Config, Feature};
 use etched_member::state::gate::Gate;
 use etched_system::Budgets;
 
+use super::workloads::generated::Subject;
+
 /// Actions begin within this time, and clients stop starting new work at its end.
 pub(super) const LENGTH: Duration = Duration::from_secs(30);
 /// Members in different regions have a round trip of twice this time.
-const FAR: Duration = Duration::from_millis(75);
+pub(super) const FAR: Duration = Duration::from_millis(75);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Workload {
     Keys,
+    /// Sends requests that are generated from the schema.
+    Generated,
+    /// Calls all members at once.
+    Race(Subject),
     /// Writes about once a second for the whole run, and may compact periodically.
     Pulse,
     Watch,
@@ -77,6 +83,8 @@ pub(super) enum Fault {
 pub(super) enum Kind {
     Workload(Workload),
     Fault(Fault),
+    /// A fault of a scenario, with its machine and its duration.
+    FaultAt(Fault, usize, Duration),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -152,20 +160,37 @@ impl Plan {
         let mut rng = Rng::new(seed);
         let settings = settings(seed, &mut rng);
         let mut actions = faults(&settings, &mut rng);
-        let fault_times: Vec<Duration> = actions.iter().map(|action| action.at).collect();
-        for workload in workloads(&settings, &mut rng) {
-            let at = match !fault_times.is_empty() && rng.chance(80) {
-                _ if matches!(workload, Workload::Pulse | Workload::QuietWatch) => {
-                    below(&mut rng, Duration::from_secs(1))
-                }
-                true => near_fault(workload, rng.pick(&fault_times), &mut rng),
-                false => below(&mut rng, LENGTH * 2 / 3),
-            };
-            actions.push(Action { at, kind: Kind::Workload(workload), seed: rng.next_u64() });
-        }
+        actions.extend(schedule(workloads(&settings, &mut rng), &actions, &mut rng));
         actions.sort_by_key(|action| action.at);
         Self { settings, actions }
     }
+
+    /// Adds generated requests and races, and varies the server's thresholds.
+    pub(super) fn widen(mut self) -> Self {
+        let rng = &mut Rng::new(self.settings.seed.rotate_left(32));
+        vary_thresholds(&mut self.settings, rng);
+        let added = schedule(generated_workloads(&self.settings, rng), &self.actions, rng);
+        self.actions.extend(added);
+        self.actions.sort_by_key(|action| action.at);
+        self
+    }
+}
+
+/// Gives each workload a start time, usually close to a fault among `actions`.
+fn schedule(workloads: Vec<Workload>, actions: &[Action], rng: &mut Rng) -> Vec<Action> {
+    let faults = actions.iter().filter(|action| matches!(action.kind, Kind::Fault(_)));
+    let fault_times: Vec<Duration> = faults.map(|action| action.at).collect();
+    let action = |workload| {
+        let at = match !fault_times.is_empty() && rng.chance(80) {
+            _ if matches!(workload, Workload::Pulse | Workload::QuietWatch) => {
+                below(rng, Duration::from_secs(1))
+            }
+            true => near_fault(workload, rng.pick(&fault_times), rng),
+            false => below(rng, LENGTH * 2 / 3),
+        };
+        Action { at, kind: Kind::Workload(workload), seed: rng.next_u64() }
+    };
+    workloads.into_iter().map(action).collect()
 }
 
 /// Picks a start time close to a fault, because most bugs need a client that is busy when a fault begins, or a command
@@ -280,6 +305,20 @@ fn config(rng: &mut Rng) -> Config {
     }
 }
 
+/// The data of a run are small, so small thresholds reach the code for large data.
+fn vary_thresholds(settings: &mut Settings, rng: &mut Rng) {
+    let Settings { config, budgets, catch_up, .. } = settings;
+    config.max_txn_ops = rng.pick(&[6, config.max_txn_ops]);
+    config.compaction_batch = rng.pick(&[1, config.compaction_batch, 1000]);
+    config.compaction_pause = millis(rng, &[0, 10]);
+    config.log_segment_bytes = rng.pick(&[16 << 10, config.log_segment_bytes]);
+    config.cache_bytes = rng.pick(&[64 << 10, config.cache_bytes]);
+    budgets.unstored = rng.pick(&[1 << 20, budgets.unstored]).min(budgets.unstored);
+    catch_up.watchers = rng.pick(&[1, catch_up.watchers]);
+    catch_up.bytes = rng.pick(&[4 << 10, catch_up.bytes]);
+    catch_up.sent = rng.pick(&[4 << 10, catch_up.sent]);
+}
+
 /// With `is_mild`, no fault is silent or hits several machines. If all faults hit one machine, Go clients with several
 /// endpoints must then keep their leases.
 fn fault_kinds(is_mild: bool, has_proxy: bool, focus: Focus, rng: &mut Rng) -> Vec<Fault> {
@@ -316,6 +355,20 @@ fn faults(settings: &Settings, rng: &mut Rng) -> Vec<Action> {
         seed: rng.next_u64(),
     };
     (0..settings.fault_count).map(fault).collect()
+}
+
+fn generated_workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {
+    let percent = |focus| if settings.focus == focus { 80 } else { 15 };
+    let has_users = u64::from(settings.auth != Auth::Off);
+    let chances = [
+        (Workload::Generated, 70),
+        (Workload::Generated, percent(Focus::Calls)),
+        (Workload::Generated, percent(Focus::Rights)),
+        (Workload::Race(Subject::Key), percent(Focus::Calls)),
+        (Workload::Race(Subject::Lease), percent(Focus::Leases)),
+        (Workload::Race(Subject::User), percent(Focus::Rights) * has_users),
+    ];
+    chances.into_iter().filter(|(_, percent)| rng.chance(*percent)).map(|it| it.0).collect()
 }
 
 fn workloads(settings: &Settings, rng: &mut Rng) -> Vec<Workload> {

@@ -14,6 +14,7 @@ use super::plan::{Action, Fault, Kind, LENGTH, Plan};
 use super::world::{Task, World};
 use super::{Outcome, faults, proxy, server, workloads};
 use crate::cluster::with_clock;
+use crate::exemptions::Exemption;
 
 /// How long each final condition may take. It exceeds the longest fault plus the longest TTL.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -53,6 +54,7 @@ pub(super) fn run(Plan { settings, actions }: Plan) -> Outcome {
         let (won, split) = world.liveness.elections();
         world.count("elections", won);
         world.count("split votes", split);
+        Exemption::SplitVote.covers(split > 0);
         world.outcome()
     };
     with_clock(|runtime| LocalSet::new().block_on(runtime, script))
@@ -70,6 +72,9 @@ async fn play(world: &Rc<World>, actions: &[Action]) {
             match action.kind {
                 Kind::Workload(workload) => workloads::run(&world, workload, rng).await,
                 Kind::Fault(fault) => faults::inject(&world, fault, rng).await,
+                Kind::FaultAt(fault, machine, time) => {
+                    faults::inject_at(&world, fault, &world.machines[machine], time, rng).await;
+                }
             }
         });
         tasks.push((action, task));

@@ -37,6 +37,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet, spawn_local};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::client::Place;
 use super::machine::{Machine, Standing};
 use super::plan::Fault;
 use super::world::World;
@@ -431,6 +432,7 @@ impl Server {
                     next_step = now + STEP;
                     self.dial(run, peer);
                     self.record_election(run);
+                    self.world.liveness.record_recovery(|| self.world.is_serving());
                 }
                 let due = self.run_threads(run);
                 if machine.disk.has_crashed() {
@@ -501,7 +503,10 @@ impl Server {
             if due == now {
                 *waits_since = None;
                 let result = member.run_once(thread);
-                self.world.history().record(self.number, member.take_journal());
+                let place = Place::of(&self.world, self.number);
+                let journal = member.take_journal();
+                let members = || member.state.cluster().members.values().cloned().collect();
+                self.world.history().record(place, journal, members);
                 result?;
             }
         }

@@ -4,13 +4,16 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::fmt::Arguments;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
+use etched_member::lifecycle::Phase;
 use etched_member::state::gate::Gate;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::Instant;
 
 use super::Outcome;
+use super::client::Place;
 use super::history::History;
 use super::liveness::Liveness;
 use super::machine::Machine;
@@ -19,6 +22,11 @@ use super::proxy::{PROXY, Proxy};
 use crate::operator::network::Wires;
 use crate::pipe::Port;
 use crate::sum::Sum;
+
+/// Members reject changes of the membership until they have been connected for five seconds, and need one to start.
+const YOUTH: Duration = Duration::from_secs(6);
+/// A member that keeps up applies an entry within this time after the first member.
+const LAG_MAX: Duration = Duration::from_millis(500);
 
 pub(super) struct World {
     pub(super) settings: Settings,
@@ -70,6 +78,46 @@ impl World {
         self.liveness.is_healthy_since(time)
     }
 
+    pub(super) fn is_new_at(&self, time: Instant) -> bool {
+        time < self.began + YOUTH
+    }
+
+    /// Whether all members say that they serve, follow one leader, and have caught up.
+    pub(super) fn is_serving(&self) -> bool {
+        let leader = self.machines.iter().find(|it| it.is_leader()).and_then(Machine::api);
+        let Some(leader) = leader.map(|api| api.member.member_id) else { return false };
+        let index = self.history().index_at(Instant::now() - LAG_MAX);
+        self.machines.iter().map(Machine::api).all(|api| {
+            api.as_ref().map(|api| &api.member).is_some_and(|member| {
+                member.lifecycle.phase() == Phase::Serving
+                    && member.leader().is_some_and(|id| id.get() == leader)
+                    && member.raft.log_position().applied >= index
+            })
+        })
+    }
+
+    /// The last entry that the member at `place` had applied before `time`. The proxy may have used any member.
+    pub(super) fn known_at(&self, place: Place, time: Instant) -> u64 {
+        let history = self.history();
+        if place.machine != PROXY {
+            return history.known_at(place, time);
+        }
+        let places = (0..self.machines.len()).map(|machine| Place::of(self, machine));
+        places.map(|place| history.known_at(place, time)).min().expect("a machine")
+    }
+
+    /// Whether the member at `place` may have enabled authentication since `time`.
+    pub(super) fn enables_auth_since(&self, place: Place, time: Instant) -> bool {
+        let known = self.known_at(place, time);
+        let model = &self.history().model;
+        model.current().users.is_enabled && !model.states_since(known)[0].users.is_enabled
+    }
+
+    /// How often a member has exited or has installed a snapshot.
+    pub(super) fn restarts(&self) -> u64 {
+        self.machines.iter().map(|it| it.exits.get()).sum::<u64>() + self.count("snapshots", 0)
+    }
+
     /// The client port of a machine or of the proxy.
     pub(super) fn port(&self, machine: usize) -> &Port {
         if machine == PROXY { &self.proxy.port } else { &self.machines[machine].port }
@@ -99,7 +147,7 @@ impl World {
     }
 
     pub(super) fn outcome(&self) -> Outcome {
-        self.outcome.borrow().clone()
+        self.outcome.borrow().clone().into_iter().chain(crate::exemptions::take()).collect()
     }
 }
 

@@ -15,13 +15,13 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use super::super::world::World;
-use super::Place;
+use super::{Place, Token};
 use crate::pipe::{Link, Route, Socket};
 
 /// The error message for a call that the server did not start processing. gRPC retries such a call.
 pub(crate) const REFUSED: &str = "the stream was refused";
 /// The error message for a response that the server has aborted in the middle of a message.
-pub(crate) const ABORTED: &str = "the stream was reset with INTERNAL_ERROR";
+pub(super) const ABORTED: &str = "the stream was reset with INTERNAL_ERROR";
 /// The start of the error message for a call whose connection was closed.
 pub(super) const TRANSPORT: &str = "transport: ";
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
@@ -100,6 +100,7 @@ impl Channel {
         };
         Some(Stream {
             place,
+            token: None,
             requests,
             response,
             body: None,
@@ -112,6 +113,8 @@ impl Channel {
 /// A call in progress. Dropping it cancels the call.
 pub(crate) struct Stream {
     pub(crate) place: Place,
+    /// The token with which a workload has opened the stream.
+    pub(super) token: Option<Rc<Token>>,
     requests: SendStream<Bytes>,
     response: ResponseFuture,
     body: Option<RecvStream>,

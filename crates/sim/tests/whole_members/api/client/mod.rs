@@ -1,9 +1,10 @@
 //! A simulated client. It chooses endpoints, logs in, retries calls by the rules of the Go client, and gives up at
 //! deadlines or at random.
 //!
-//! The checks that apply to every call are here: a healthy cluster answers promptly, no call fails with an internal error,
-//! a member keeps the tokens that it has accepted, and an invalidated token has no effect.
+//! The checks that apply to every call are here: a healthy cluster answers promptly, a fact justifies each error, a member
+//! keeps the tokens that it has accepted, and an invalidated token has no effect.
 
+mod errors;
 mod grpc;
 mod json;
 mod promises;
@@ -28,9 +29,11 @@ use super::history::GUEST;
 use super::plan::{Auth, below, millis};
 use super::proxy::PROXY;
 use super::world::{Task, World};
+use crate::exemptions::Exemption;
 use crate::pipe::Route;
-pub(super) use grpc::{ABORTED, REFUSED, Stream};
+use errors::Attempt;
 use grpc::{Balancer, Channel};
+pub(super) use grpc::{REFUSED, Stream};
 use promises::DEPARTED;
 use rpc::Rpc;
 
@@ -63,7 +66,7 @@ pub(super) struct Place {
 }
 
 impl Place {
-    fn of(world: &World, machine: usize) -> Self {
+    pub(super) fn of(world: &World, machine: usize) -> Self {
         Self { machine, process: world.machines.get(machine).map_or(0, |it| it.exits.get()) }
     }
 }
@@ -84,6 +87,12 @@ struct Token {
     /// How many times the guest's password had been changed when this token was issued.
     password_changes: u64,
     issued_at: Instant,
+    /// The entry of the login comes after this index.
+    login_index: u64,
+    /// The entry of the login has at most this index.
+    issue_index: u64,
+    /// The value of [`World::restarts`] when the login began.
+    restarts: u64,
     accepted_by: RefCell<BTreeSet<Place>>,
 }
 
@@ -348,19 +357,25 @@ impl Client {
         trail.held_until = None;
         let place = *trail.places.last().expect("it was just added");
         self.world.count("proxied calls", usize::from(place.machine == PROXY));
-        if let Err(status) = &result {
-            self.check_failure(rpc, place, began, status);
+        let request = request.encode_to_vec().into();
+        let attempt = Attempt { rpc, request, place, began, token: token.as_deref(), deadline };
+        match &result {
+            Ok(_) => self.check_success(&attempt),
+            Err(status) => self.check_failure(&attempt, status),
         }
+        let needs_token = attempt.needs_current_token();
         let name = rpc.name;
         match (&result, token) {
-            (Ok(_), _) if is_invalid && self.must_know_rights(rpc, began) => {
-                panic!("a call succeeds without a valid token: {name}")
+            (Ok(_), _) if is_invalid && needs_token => {
+                let is_excused = Exemption::StaleRights.covers(!self.must_know_rights(rpc, began));
+                assert!(is_excused, "a call succeeds without a valid token: {name}");
             }
             (Ok(_), Some(token)) if !is_login && checks_tokens(place) => {
                 _ = token.accepted_by.borrow_mut().insert(place)
             }
             (Err(status), Some(token)) if is(status, Error::InvalidAuthToken) => {
-                let was_known = self.user != GUEST && token.accepted_by.borrow().contains(&place);
+                let was_known =
+                    [ROOT, APP].contains(&self.user) && token.accepted_by.borrow().contains(&place);
                 assert!(!was_known, "a member has forgotten a token: m{}", place.machine);
             }
             _ => {}
@@ -411,6 +426,8 @@ impl Client {
 
     async fn log_in(&self, trail: &mut Trail) -> Result<(), Status> {
         let request = pb::AuthenticateRequest { name: self.user.into(), password: PASSWORD.into() };
+        let login_index = self.world.history().index;
+        let restarts = self.world.restarts();
         match self.repeat(&rpc::AUTHENTICATE, &request, None, trail).await {
             Ok(pb::AuthenticateResponse { token: text, .. }) => {
                 let password_changes = self.world.history().password_changes;
@@ -418,6 +435,9 @@ impl Client {
                     text,
                     password_changes,
                     issued_at: Instant::now(),
+                    login_index,
+                    issue_index: self.world.history().index,
+                    restarts,
                     accepted_by: RefCell::default(),
                 };
                 self.token.replace(Some(Rc::new(token)));
@@ -452,10 +472,29 @@ impl Client {
     pub(super) async fn reopen(&self, rpc: &Rpc) -> Stream {
         let token = self.token.borrow().clone();
         let headers = self.headers(token.as_ref().map(|token| token.text.as_str()), None);
-        let stream = self.balancer.open(rpc.name, &headers).await;
+        let mut stream = self.balancer.open(rpc.name, &headers).await;
+        stream.token = token;
         self.world.count("calls", 1);
         self.log(format_args!("opens {} at {}", rpc.name, stream.place.machine));
         stream
+    }
+
+    /// Checks how a stream has ended that was opened at `began`. `None` stands for a success.
+    pub(super) fn check_end(
+        &self,
+        rpc: &Rpc,
+        stream: &Stream,
+        request: &impl Message,
+        began: Instant,
+        error: Option<&Status>,
+    ) {
+        let request = request.encode_to_vec().into();
+        let token = stream.token.as_deref();
+        let attempt = Attempt { rpc, request, place: stream.place, began, token, deadline: None };
+        match error {
+            None => self.check_success(&attempt),
+            Some(status) => self.check_failure(&attempt, status),
+        }
     }
 }
 
@@ -471,8 +510,10 @@ fn needs_login(status: &Status) -> bool {
 
 /// Whether an error promises that the call has had no effect.
 pub(super) fn is_refusal(status: &Status) -> bool {
-    let errors = [Error::Redirect, Error::PermissionDenied, Error::LeaseNotFound];
+    use Code::{FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied};
     [REFUSED, DEPARTED].contains(&status.message())
         || needs_login(status)
-        || errors.into_iter().any(|error| is(status, error))
+        || is(status, Error::Redirect)
+        || [FailedPrecondition, InvalidArgument, NotFound, OutOfRange, PermissionDenied]
+            .contains(&status.code())
 }

@@ -14,9 +14,11 @@ use super::super::history::GUEST;
 use super::super::liveness::{Disturbance, STEERING};
 use super::super::machine::Standing;
 use super::super::plan::{Auth, Fault};
+use super::errors::{Attempt, is_outage};
 use super::grpc::TRANSPORT;
 use super::rpc::{self, Rpc};
 use super::{Client, PROMPT, Place, Style, is};
+use crate::exemptions::Exemption;
 
 /// The message of a JSON call whose client has left before its member could propose it.
 pub(super) const DEPARTED: &str = "the client left while its call was held";
@@ -24,6 +26,12 @@ pub(super) const DEPARTED: &str = "the client left while its call was held";
 const NOTICE: Duration = Duration::from_millis(100);
 
 impl Client {
+    /// Whether no fault can affect a call that has begun at `time`. The proxy learns of a recovery only with its probes.
+    pub(super) fn is_undisturbed_since(&self, time: Instant) -> bool {
+        let liveness = &self.world.liveness;
+        liveness.is_healthy_since(time) || !self.is_proxied() && liveness.has_recovered_before(time)
+    }
+
     /// Whether a call that has gone to `places` had to succeed promptly.
     pub(super) fn must_be_served(
         &self,
@@ -33,7 +41,7 @@ impl Client {
         error: Option<&Status>,
     ) -> bool {
         let liveness = &self.world.liveness;
-        if liveness.is_healthy_since(began) {
+        if self.is_undisturbed_since(began) {
             return true;
         }
         let is_spared =
@@ -45,6 +53,7 @@ impl Client {
         };
         let is_owed = is_spared || is_steered() || self.needs_no_catch_up(rpc, began, places);
         self.world.count("calls owed during a fault", usize::from(is_owed));
+        self.world.count("calls without a deadline", usize::from(!is_owed));
         is_owed
     }
 
@@ -109,24 +118,24 @@ impl Client {
     ) {
         let name = rpc.name;
         let repetitions = self.world.settings.peer_latency * 6 * user_changes as u32;
-        assert!(began.elapsed() < PROMPT + repetitions, "a working quorum does not answer: {name}");
+        let is_in_time = began.elapsed() < PROMPT
+            || Exemption::RepeatedLogins.covers(began.elapsed() < PROMPT + repetitions);
+        assert!(is_in_time, "a working quorum does not answer: {name}");
+        // Each attempt has justified its own error. Here, no fault excuses one.
         let Some(error) = error else { return };
-        let is_excused = match error.code() {
-            Code::Unavailable => false,
-            Code::DeadlineExceeded => limit.is_some_and(|limit| began.elapsed() >= limit / 2),
-            // A half-closed write does not wait for its token.
-            Code::Cancelled => self.half_closes && self.token.borrow().is_some(),
-            _ => true,
+        let is_late = limit.is_some_and(|limit| began.elapsed() >= limit / 2);
+        let is_outage = match error.code() {
+            Code::DeadlineExceeded => !is_late,
+            _ => is_outage(error),
         };
-        assert!(is_excused, "a working quorum fails a call: {name}: {error}");
+        assert!(!is_outage, "a working quorum fails a call: {name}: {error}");
     }
 
-    /// Checks the error of an attempt or a stream that has begun at `began`.
-    pub(crate) fn check_failure(&self, rpc: &Rpc, place: Place, began: Instant, status: &Status) {
+    /// Checks the error of an attempt or a stream.
+    pub(super) fn check_failure(&self, attempt: &Attempt<'_>, status: &Status) {
+        self.justify(attempt, status);
+        let Attempt { rpc, place, began, .. } = *attempt;
         let name = rpc.name;
-        let is_internal =
-            matches!(status.code(), Code::Internal | Code::DataLoss | Code::Unimplemented);
-        assert!(!is_internal, "a call fails with an internal error: {name}: {status}");
         let world = &self.world;
         let Some(machine) =
             world.machines.get(place.machine).filter(|it| it.exits.get() == place.process)
@@ -175,7 +184,7 @@ impl Client {
             matches!(it.fault, Fault::ResetConnections | Fault::StallConnections | Fault::Freeze)
         };
         // A watch ends if authentication was enabled, or if its user has another password.
-        let may_need_login = world.settings.auth == Auth::Later || self.user == GUEST;
+        let may_need_login = world.enables_auth_since(place, received_at) || self.user == GUEST;
         is_interrupted
             && is_same_process
             && !world.liveness.since(received_at).iter().any(closes_connections)

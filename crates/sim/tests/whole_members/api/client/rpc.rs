@@ -19,6 +19,10 @@ impl Rpc {
     pub(super) fn changes_users(&self) -> bool {
         self.route.starts_with("auth/") && !self.is_repeatable && self.name != AUTHENTICATE.name
     }
+
+    pub(super) fn changes_members(&self) -> bool {
+        self.route.starts_with("cluster/") && !self.is_repeatable
+    }
 }
 
 const fn read(name: &'static str, route: &'static str) -> Rpc {
@@ -76,6 +80,8 @@ pub(crate) const OBSERVE: Rpc = stream("v3electionpb.Election/Observe", "electio
 pub(crate) const AUTHENTICATE: Rpc = write("etcdserverpb.Auth/Authenticate", "auth/authenticate");
 pub(crate) const ENABLE_AUTH: Rpc = write("etcdserverpb.Auth/AuthEnable", "auth/enable");
 pub(crate) const ADD_USER: Rpc = write("etcdserverpb.Auth/UserAdd", "auth/user/add");
+pub(crate) const DELETE_USER: Rpc = write("etcdserverpb.Auth/UserDelete", "auth/user/delete");
+pub(crate) const DELETE_ROLE: Rpc = write("etcdserverpb.Auth/RoleDelete", "auth/role/delete");
 pub(crate) const ADD_ROLE: Rpc = write("etcdserverpb.Auth/RoleAdd", "auth/role/add");
 pub(crate) const GET_ROLE: Rpc = read("etcdserverpb.Auth/RoleGet", "auth/role/get");
 pub(crate) const GRANT_ROLE: Rpc = write("etcdserverpb.Auth/UserGrantRole", "auth/user/grant");

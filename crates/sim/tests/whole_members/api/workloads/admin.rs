@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::super::client::rpc::{self, Rpc};
 use super::super::client::{APP, Client, PASSWORD, ROOT};
-use super::super::history::{GUEST, KEYS, SECRETS, Span};
+use super::super::history::{GUEST, KEYS, SECRETS};
+use super::super::model::Span;
 use super::super::plan::{Auth, below};
 use super::super::world::World;
 

@@ -8,7 +8,8 @@ use etched_proto::etcdserverpb as pb;
 use tokio::time::sleep;
 
 use super::super::client::{Client, Style, rpc};
-use super::super::history::{GUEST, SECRETS, Span};
+use super::super::history::{GUEST, SECRETS};
+use super::super::model::Span;
 use super::super::plan::{below, millis};
 use super::super::world::World;
 use super::{keys, leases};

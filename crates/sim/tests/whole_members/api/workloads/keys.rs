@@ -1,13 +1,11 @@
-//! Reads and writes. Each response must equal the history at its revision.
+//! Reads and writes. Each response must equal the model's.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_apply::error::Error;
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
-use etched_proto::mvccpb::KeyValue;
 use pb::compare::{CompareTarget, TargetUnion};
 use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
@@ -15,8 +13,9 @@ use pb::response_op::Response as OpResponse;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::super::client::{ABORTED, APP, Client, Style, is, is_refusal, rpc};
-use super::super::history::{BULK, History, KEYS, SECRETS, Span};
+use super::super::client::{APP, Client, Style, is_refusal, rpc};
+use super::super::history::{BULK, History, KEYS, SECRETS};
+use super::super::model::{Command, Span, State};
 use super::super::plan::{below, millis};
 use super::super::world::World;
 
@@ -105,7 +104,7 @@ pub(super) async fn burst(world: &Rc<World>, rng: &mut Rng) {
     }
 }
 
-pub(super) fn any_key(prefix: &str, rng: &mut Rng) -> Bytes {
+pub(in super::super) fn any_key(prefix: &str, rng: &mut Rng) -> Bytes {
     let keys = rng.pick(&[2, 14]);
     format!("{prefix}{}", rng.below(keys)).into()
 }
@@ -114,7 +113,7 @@ pub(super) fn any_span(prefix: &str, rng: &mut Rng) -> Span {
     if rng.chance(50) { Span::prefix(prefix) } else { Span::key(any_key(prefix, rng)) }
 }
 
-fn any_value(world: &World, rng: &mut Rng) -> Bytes {
+pub(in super::super) fn any_value(world: &World, rng: &mut Rng) -> Bytes {
     let is_large = rng.chance(world.settings.large_values);
     new_value(world, if is_large { rng.pick(&[3000, 9000, 30_000]) } else { 0 })
 }
@@ -133,46 +132,13 @@ pub(super) async fn put(client: &Client, prefix: &str, lease: i64, rng: &mut Rng
         prev_kv: rng.chance(30),
         ..Default::default()
     };
-    let floor = world.history().seen;
-    let result = client.call::<pb::PutResponse>(&rpc::PUT, &request).await;
-    let history = &mut *world.history();
-    match &result {
-        Ok(response) => {
-            let revision = history.observe(response.header, floor + 1);
-            check_written(history, &request, revision);
-            let before = history.get(&request.key, revision - 1).filter(|_| request.prev_kv);
-            assert!(response.prev_kv == before, "a put returns another previous value: {revision}");
-            world.count("writes", 1);
-        }
-        Err(status) if is_refusal(status) => history.refuse(&request.value),
-        Err(_) => {}
-    }
-    result.is_ok()
-}
-
-fn check_written(history: &History, put: &pb::PutRequest, revision: i64) {
-    let is_it = |kv: KeyValue| kv.mod_revision == revision && kv.value == put.value;
-    assert!(history.get(&put.key, revision).is_some_and(is_it), "a write is lost: {revision}");
+    execute(client, Op::RequestPut(request)).await.is_ok()
 }
 
 async fn delete(client: &Client, prefix: &str, rng: &mut Rng) {
     let span = if rng.chance(15) { Span::prefix(prefix) } else { Span::key(any_key(prefix, rng)) };
-    let request = pb::DeleteRangeRequest {
-        key: span.key.clone(),
-        range_end: span.end.clone(),
-        prev_kv: true,
-    };
-    let floor = client.world.history().seen;
-    let result = client.call::<pb::DeleteRangeResponse>(&rpc::DELETE, &request).await;
-    let Ok(response) = result else { return };
-    let history = &mut *client.world.history();
-    let changes = i64::from(response.deleted > 0);
-    let revision = history.observe(response.header, floor + changes);
-    let before = history.range(&span, revision - changes);
-    assert!(history.range(&span, revision).is_empty(), "a deletion is lost: {revision}");
-    assert_eq!(response.deleted, before.len() as i64, "a deletion counts other keys");
-    assert!(response.prev_kvs == before, "a deletion returns other keys: {revision}");
-    client.world.count("writes", 1);
+    let request = pb::DeleteRangeRequest { key: span.key, range_end: span.end, prev_kv: true };
+    let _ = execute(client, Op::RequestDeleteRange(request)).await;
 }
 
 /// A transaction without operations, with which a client asks whether a key is unchanged.
@@ -182,11 +148,7 @@ async fn compare(client: &Client, prefix: &str, rng: &mut Rng) {
     let guess = modified(&client.world.history(), &key, floor);
     let request =
         pb::TxnRequest { compare: vec![is_modified_at(&key, guess)], ..Default::default() };
-    let Ok(response) = client.call::<pb::TxnResponse>(&rpc::TXN, &request).await else { return };
-    let history = &mut *client.world.history();
-    let revision = history.observe(response.header, floor);
-    let holds = modified(history, &key, revision) == guess;
-    assert_eq!(response.succeeded, holds, "a comparison is wrong: {revision}");
+    let _ = execute(client, Op::RequestTxn(request)).await;
 }
 
 fn modified(history: &History, key: &Bytes, revision: i64) -> i64 {
@@ -214,29 +176,10 @@ async fn compare_and_swap(client: &Client, prefix: &str, rng: &mut Rng) {
     let op = |request| pb::RequestOp { request: Some(request) };
     let request = pb::TxnRequest {
         compare: vec![is_modified_at(&key, guess)],
-        success: vec![op(Op::RequestPut(put.clone())), op(Op::RequestRange(read.clone()))],
-        failure: vec![op(Op::RequestRange(read.clone()))],
+        success: vec![op(Op::RequestPut(put)), op(Op::RequestRange(read.clone()))],
+        failure: vec![op(Op::RequestRange(read))],
     };
-    let result = client.call::<pb::TxnResponse>(&rpc::TXN, &request).await;
-    let history = &mut *world.history();
-    let mut response = match result {
-        Ok(response) => response,
-        Err(status) if is_refusal(&status) => return history.refuse(&put.value),
-        Err(_) => return,
-    };
-    let changes = i64::from(response.succeeded);
-    let revision = history.observe(response.header, floor + changes);
-    let holds = modified(history, &key, revision - changes) == guess;
-    assert_eq!(response.succeeded, holds, "a transaction takes the wrong branch: {revision}");
-    if holds {
-        check_written(history, &put, revision)
-    } else {
-        history.refuse(&put.value)
-    }
-    let last = response.responses.pop().and_then(|last| last.response);
-    let Some(OpResponse::ResponseRange(found)) = last else { panic!("a response is missing") };
-    check_keys(history, &read, &found, revision);
-    world.count("writes", 1);
+    let _ = execute(client, Op::RequestTxn(request)).await;
 }
 
 fn any_range(world: &World, prefix: &str, rng: &mut Rng) -> pb::RangeRequest {
@@ -262,16 +205,7 @@ pub(super) async fn range(client: &Client, request: &pb::RangeRequest) -> Result
         request.sort_order = SortOrder::Descend as i32;
         request.sort_target = SortTarget::Mod as i32;
     }
-    let proxy = &client.world.proxy;
-    let is_ordered =
-        client.is_proxied() && client.world.settings.proxy.is_some_and(|it| it.ordering);
-    let ordered = proxy.seen.get();
-    let result = client.call::<pb::RangeResponse>(&rpc::RANGE, &request).await;
-    if let (true, Ok(response)) = (is_ordered, &result) {
-        let revision = client.world.history().observe(response.header, ordered);
-        proxy.seen.update(|seen| seen.max(revision));
-    }
-    check_range(&client.world, &request, floor, result)
+    execute(client, Op::RequestRange(request)).await
 }
 
 pub(super) async fn range_stream(
@@ -280,11 +214,10 @@ pub(super) async fn range_stream(
     rng: &mut Rng,
 ) -> Result<(), Status> {
     let mut stream = client.open(&rpc::RANGE_STREAM).await;
-    let floor = client.world.history().seen;
+    let start = Start::now(&client.world);
     let began = Instant::now();
     stream.send(request, true);
     let pause = millis(rng, &[0, 0, 0, 50, 2500]);
-    let is_short_of_memory = client.world.settings.budgets.limit.is_some();
     let mut kvs = Vec::new();
     let mut last = pb::RangeResponse::default();
     let result = loop {
@@ -295,58 +228,76 @@ pub(super) async fn range_stream(
                 kvs.append(&mut last.kvs);
             }
             Ok(None) => break Ok(pb::RangeResponse { kvs, ..last }),
-            // The simulation has no spill files. Short of memory, a member reads the rest of a message again, and cannot
-            // send a status if a compaction prevents that. `check_range` verifies the compaction.
-            Err(status) if status.message() == ABORTED && is_short_of_memory => {
-                break Err(Error::Compacted.into());
-            }
             Err(status) => break Err(status),
         }
     };
-    if let Err(status) = &result {
-        client.check_failure(&rpc::RANGE_STREAM, stream.place, began, status);
-    }
-    check_range(&client.world, request, floor, result)
-}
-
-fn check_range(
-    world: &World,
-    request: &pb::RangeRequest,
-    floor: i64,
-    result: Result<pb::RangeResponse, Status>,
-) -> Result<(), Status> {
-    let history = &mut *world.history();
-    let floor = if request.serializable { 0 } else { floor };
-    let response = result.inspect_err(|status| {
-        let oldest = if request.revision > 0 { request.revision } else { floor };
-        let is_false = is(status, Error::Compacted) && history.compacted <= oldest
-            || is(status, Error::FutureRevision) && request.revision <= floor;
-        assert!(!is_false, "a read is refused for its revision: {status}");
-    })?;
-    let current = history.observe(response.header, floor);
-    let revision = if request.revision > 0 { request.revision } else { current };
-    check_keys(history, request, &response, revision);
-    world.count("reads", 1);
+    client.check_end(&rpc::RANGE_STREAM, &stream, request, began, result.as_ref().err());
+    let command = Command::Keys(Op::RequestRange(request.clone()));
+    check_response(&client.world, &command, start, OpResponse::ResponseRange(result?));
     Ok(())
 }
 
-fn check_keys(history: &History, request: &pb::RangeRequest, found: &pb::RangeResponse, at: i64) {
-    let span = Span { key: request.key.clone(), end: request.range_end.clone() };
-    let mut expected = history.range(&span, at);
-    assert_eq!(found.count, expected.len() as i64, "a read counts other keys: revision {at}");
-    if request.sort_order == SortOrder::Descend as i32 {
-        expected.sort_by_key(|kv| -kv.mod_revision);
+/// The state of the history when a call begins.
+#[derive(Clone, Copy)]
+struct Start {
+    index: u64,
+    seen: i64,
+}
+
+impl Start {
+    fn now(world: &World) -> Self {
+        let history = world.history();
+        Self { index: history.index, seen: history.seen }
     }
-    if request.count_only {
-        expected.clear();
+}
+
+/// Makes a call, and checks its response.
+pub(super) async fn execute(client: &Client, request: Op) -> Result<(), Status> {
+    let world = &client.world;
+    let start = Start::now(world);
+    let ordered = world.proxy.seen.get();
+    let result = match &request {
+        Op::RequestRange(it) => client.call(&rpc::RANGE, it).await.map(OpResponse::ResponseRange),
+        Op::RequestPut(it) => client.call(&rpc::PUT, it).await.map(OpResponse::ResponsePut),
+        Op::RequestDeleteRange(it) => {
+            client.call(&rpc::DELETE, it).await.map(OpResponse::ResponseDeleteRange)
+        }
+        Op::RequestTxn(it) => client.call(&rpc::TXN, it).await.map(OpResponse::ResponseTxn),
+    };
+    let command = Command::Keys(request);
+    if result.as_ref().is_err_and(is_refusal) {
+        world.history().refuse(&command);
     }
-    let has_more = request.limit > 0 && expected.len() as i64 > request.limit;
-    if has_more {
-        expected.truncate(request.limit as usize);
+    let response = result?;
+    let is_ordered = client.is_proxied() && world.settings.proxy.is_some_and(|it| it.ordering);
+    if let (true, OpResponse::ResponseRange(range)) = (is_ordered, &response) {
+        let revision = world.history().observe(range.header, ordered);
+        world.proxy.seen.update(|seen| seen.max(revision));
     }
-    if request.keys_only {
-        expected.iter_mut().for_each(|kv| kv.value.clear());
-    }
-    assert!(found.kvs == expected, "a read returns other keys: revision {at}, {request:?}");
-    assert_eq!(found.more, has_more, "a read is wrong about further keys");
+    check_response(world, &command, start, response);
+    Ok(())
+}
+
+fn check_response(world: &World, command: &Command, start: Start, mut response: OpResponse) {
+    let history = &mut *world.history();
+    let Start { index, seen } =
+        if command.is_serializable() { Start { index: 0, seen: 0 } } else { start };
+    let header = match &mut response {
+        OpResponse::ResponseRange(it) => &mut it.header,
+        OpResponse::ResponsePut(it) => &mut it.header,
+        OpResponse::ResponseDeleteRange(it) => &mut it.header,
+        OpResponse::ResponseTxn(it) => &mut it.header,
+    };
+    let revision = history.observe(*header, seen);
+    *header = Some(pb::ResponseHeader { revision, ..Default::default() });
+    let model = &mut history.model;
+    let is_right = if command.is_read() {
+        let mut states = model.states_since(index).iter().filter(|it| it.revision == revision);
+        let expected = |state: &State| model.evaluate(state, command).ok()?.response;
+        states.any(|state| expected(state).as_ref() == Some(&response))
+    } else {
+        model.claim(index, command, &response)
+    };
+    assert!(is_right, "a response differs from the model: {command:?}: {response:?}");
+    world.count(if command.is_read() { "reads" } else { "writes" }, 1);
 }

@@ -14,11 +14,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::super::client::{APP, Client, Stream, Style, is, rpc};
 use super::super::history::{KEYS, SECRETS};
-use super::super::liveness::STEERING;
+use super::super::liveness::{Disturbance, STEERING};
 use super::super::machine::Machine;
+use super::super::model::State;
 use super::super::plan::{Auth, Fault, below, millis};
 use super::super::world::{Task, World};
 use super::keys;
+use crate::exemptions::Exemption;
 
 /// The pause of Go's client between two streams, and between renewals that get no response.
 const RETRY: Duration = Duration::from_millis(500);
@@ -57,7 +59,7 @@ impl Session {
             },
             gives_up: rng.chance(25),
             renews_once: client.style != Style::Go || rng.chance(10),
-            safe_ttl: Cell::new(SAFE_TTL),
+            had_slow_login: Cell::new(false),
         };
         let keepers = (0..count).map(keeper).map(|keeper| Task::spawn(keeper.run())).collect();
         Some(Self { client: Rc::clone(client), id, _keepers: keepers })
@@ -90,7 +92,7 @@ struct Keeper {
     gives_up: bool,
     /// Whether each renewal is a call of its own.
     renews_once: bool,
-    safe_ttl: Cell<Duration>,
+    had_slow_login: Cell<bool>,
 }
 
 impl Keeper {
@@ -132,24 +134,33 @@ impl Keeper {
         // With two endpoints, each login can take the healthy member and each stream the other one.
         let faults = world.liveness.since(self.granted_at);
         let disk_faults = faults.iter().filter(|fault| fault.is_of_disk()).count();
+        let was_enabled = without_auth_at.is_none();
         let breaks_cycle = match world.settings.auth {
             Auth::Off => true,
-            Auth::Later => false,
-            Auth::On => world.has(Gate::RedirectClients) || disk_faults == 0,
+            Auth::Later if !was_enabled => false,
+            Auth::Later | Auth::On => world.has(Gate::RedirectClients) || disk_faults == 0,
         };
-        let has_choice = endpoints > 2 || endpoints == 2 && (breaks_cycle || client.is_proxied());
+        let has_cycle = endpoints == 2 && !breaks_cycle && !client.is_proxied();
         // A member that makes progress between two hangs is only slow, so each hang can delay a login.
-        let had_slow_logins = self.safe_ttl.get() == SAFE_TTL_WITH_LOGIN && disk_faults > 1;
+        let is_slowed =
+            self.had_slow_login.get() && (disk_faults > 1 || *ttl < SAFE_TTL_WITH_LOGIN);
         let is_protected = world.liveness.has_one_victim_since(self.granted_at)
-            && !had_slow_logins
             && !self.renews_once
-            && has_choice
-            && *ttl >= self.safe_ttl.get()
+            && endpoints > 1
+            && *ttl >= SAFE_TTL
             && renews_since - self.granted_at < Duration::from_secs(1);
+        assert!(
+            !is_protected
+                || Exemption::LeaseLostInSilence.covers(faults.iter().any(Disturbance::is_silent))
+                || Exemption::LeaseLostToLogins.covers(has_cycle || is_slowed),
+            "a lease is lost although a quorum was reachable: {id:x}"
+        );
         let was_healthy = world.is_healthy_since(Instant::now() - *ttl - 2 * RETRY);
-        assert!(!is_protected, "a lease is lost although a quorum was reachable: {id:x}");
         let is_excused = without_auth_at.is_some_and(|at| self.is_lost_to_first_login(at));
-        assert!(!was_healthy || is_excused, "a lease is lost in a healthy cluster: {id:x}");
+        assert!(
+            !was_healthy || Exemption::LeaseLostToFirstLogin.covers(is_excused),
+            "a lease is lost in a healthy cluster: {id:x}"
+        );
     }
 
     /// As in etcd, enabling authentication ends the streams of renewals. The client then pauses, logs in and renews
@@ -185,7 +196,8 @@ impl Keeper {
                     Ok(None) => panic!("a stream of renewals ends without an error"),
                     Err(status) => {
                         self.client.log(format_args!("loses its renewals: {}", status.message()));
-                        self.client.check_failure(&rpc::KEEP_ALIVE, stream.place, opened, &status);
+                        let request = pb::LeaseKeepAliveRequest { id: self.id };
+                        self.client.check_end(&rpc::KEEP_ALIVE, &stream, &request, opened, Some(&status));
                         if let Some(answered) = answered {
                             self.client.check_learns_of_no_leader(stream.place, answered, &status);
                         }
@@ -222,7 +234,7 @@ impl Keeper {
             return stream;
         }
         if self.client.world.settings.auth != Auth::Off {
-            self.safe_ttl.set(SAFE_TTL_WITH_LOGIN);
+            self.had_slow_login.set(true);
         }
         opening.await
     }
@@ -320,14 +332,18 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
     session.close(rng).await;
 }
 
-/// Calls LeaseTimeToLive for a lease that was granted, and returns the lease's keys.
+/// Calls LeaseTimeToLive, and returns the lease's keys.
 pub(super) async fn time_to_live(client: &Client, id: i64) -> Vec<bytes::Bytes> {
-    let is_revoked = || client.world.history().leases[&id].revoked.is_some();
-    let was_revoked = is_revoked();
+    let first = client.world.history().index;
     let request = pb::LeaseTimeToLiveRequest { id, keys: true };
     let result = client.call::<pb::LeaseTimeToLiveResponse>(&rpc::TIME_TO_LIVE, &request).await;
-    let Ok(response) = result else { return Vec::new() };
-    let exists = response.granted_ttl > 0;
-    assert!(if exists { !was_revoked } else { is_revoked() }, "TimeToLive is wrong: {response:?}");
+    let Ok(mut response) = result else { return Vec::new() };
+    response.keys.sort();
+    let model = &client.world.history().model;
+    let matches = |state: &State| {
+        state.leases.contains(&id) == (response.granted_ttl > 0)
+            && model.versions.attached(id, state.revision) == response.keys
+    };
+    assert!(model.states_since(first).iter().any(matches), "TimeToLive is wrong: {response:?}");
     response.keys
 }

@@ -23,10 +23,12 @@ use tonic::{Code, Status};
 
 use super::super::client::rpc::{self, Rpc};
 use super::super::client::{APP, Client, Place, Reply, is};
-use super::super::history::{History, Span};
-use super::super::plan::{Auth, Fault, below, millis};
+use super::super::history::History;
+use super::super::model::Span;
+use super::super::plan::{Fault, below, millis};
 use super::super::world::World;
 use super::leases::Session;
+use crate::exemptions::Exemption;
 
 pub(super) const ELECTION: &str = "election";
 /// In a healthy cluster, a member reacts to a message within this time.
@@ -150,7 +152,7 @@ impl Candidate {
             }
         };
         let header = header.map_err(|status| {
-            self.check_error(began, &status);
+            self.check_survives_stop(began, &places, &status);
             self.check_survives_snapshot(began, &places, &status);
             Loss { began, places }
         })?;
@@ -165,17 +167,13 @@ impl Candidate {
         Ok(won)
     }
 
-    fn check_error(&self, began: Instant, status: &Status) {
+    fn check_survives_stop(&self, began: Instant, places: &[Place], status: &Status) {
         let world = &self.client.world;
         let is_interrupted = status.code() == Code::Unavailable || is(status, Error::Stopped);
         // Enabling authentication ends the calls of anonymous clients.
-        if world.settings.auth == Auth::Later && world.history().rights.is_auth_enabled {
+        if places.last().is_some_and(|place| world.enables_auth_since(*place, began)) {
             return;
         }
-        assert!(
-            !(is_interrupted && world.is_healthy_since(began)),
-            "a waiting call fails: {status}"
-        );
         let stop = world.liveness.sole(began).filter(|it| it.fault == Fault::Stop);
         let is_in_grace =
             stop.is_some_and(|it| began + REACTION < it.began && it.began.elapsed() < STOP_GRACE);
@@ -203,8 +201,8 @@ impl Candidate {
         older.try_fold(own.create_revision, |turn, kv| Some(turn.max(history.deletion(kv)?)))
     }
 
-    async fn hold(&self, won: &KeyValue, time: Duration, rng: &mut Rng) {
-        let world = &self.client.world;
+    async fn hold(&mut self, won: &KeyValue, time: Duration, rng: &mut Rng) {
+        let world = &Rc::clone(&self.client.world);
         let until = (Instant::now() + time).min(world.ends_at.get());
         sleep(below(rng, until - Instant::now())).await;
         if self.contest == Contest::Election && rng.chance(60) {
@@ -217,16 +215,24 @@ impl Candidate {
         let Some(deleted) = history.deletion(won) else { return };
         let has_expired =
             history.leases[&self.lease].revoked.is_some_and(|it| it.revision == deleted);
-        let is_excused = has_expired || self.may_have_late_unlock();
+        let is_excused =
+            has_expired || Exemption::LateUnlock.covers(self.take_late_unlock(&history, deleted));
         assert!(is_excused, "a holder has lost its key: {:?}, revision {deleted}", won.key);
     }
 
-    /// Whether an earlier Unlock may still be on its way to a member, where it could release a later lock.
-    fn may_have_late_unlock(&self) -> bool {
+    /// Whether an earlier Unlock, which was delayed on its way to a member, has made the revision `deleted`. Each Unlock
+    /// explains only one loss.
+    fn take_late_unlock(&mut self, history: &History, deleted: i64) -> bool {
+        let entry = history.model.entries_after(0).iter().find(|entry| entry.revision == deleted);
+        if entry.and_then(|entry| entry.unlocks(&self.key)) != Some(true) {
+            return false;
+        }
         let delays = self.client.world.delays.borrow();
-        self.lost_unlocks.iter().any(|call| {
+        let was_delayed = |call: &Range<Instant>| {
             delays.iter().any(|delay| delay.start <= call.end + REACTION && call.start <= delay.end)
-        })
+        };
+        let late = self.lost_unlocks.iter().position(was_delayed);
+        late.map(|at| self.lost_unlocks.remove(at)).is_some()
     }
 
     fn leader(&self, won: &KeyValue) -> LeaderKey {
@@ -288,7 +294,7 @@ impl Candidate {
                 Some(turn_at) => is_undisturbed && turn_at > left_at + self.client.transit(),
                 None => true,
             };
-            if !must_go {
+            if Exemption::AbandonedKeyStays.covers(!must_go) {
                 return;
             }
             let is_overdue =

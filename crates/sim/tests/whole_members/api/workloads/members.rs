@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Nothing listens at these URLs. The second one is useless, but has the form that etcd requires.
 const LEARNER_URLS: [&str; 2] = ["http://127.0.0.1:98", "http://:"];
 const VOTER_URL: &str = "http://127.0.0.1:99";
-const INVALID_URLS: [&str; 5] = [
+pub(in super::super) const INVALID_URLS: [&str; 5] = [
     "http://127.0.0.1:238000",
     "127.0.0.1:99",
     "http://127.0.0.1:238O",

@@ -1,6 +1,7 @@
 //! What clients do, and what they check in the responses.
 
 pub(super) mod admin;
+pub(super) mod generated;
 mod guest;
 mod inspect;
 pub(super) mod keys;
@@ -23,6 +24,8 @@ use super::world::World;
 pub(super) async fn run(world: &Rc<World>, workload: Workload, rng: &mut Rng) {
     match workload {
         Workload::Keys => keys::run(world, rng).await,
+        Workload::Generated => generated::run(world, rng).await,
+        Workload::Race(subject) => generated::race(world, subject, rng).await,
         Workload::Pulse => keys::pulse(world, rng).await,
         Workload::Watch => watches::run(&Client::grpc(world, APP, rng), rng).await,
         Workload::QuietWatch => watches::run_quiet(&Client::grpc(world, APP, rng), rng).await,

@@ -10,7 +10,8 @@ use etched_proto::v3electionpb::{LeaderRequest, LeaderResponse};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::super::client::{APP, Client, Stream, rpc};
-use super::super::history::{History, Span};
+use super::super::history::History;
+use super::super::model::Span;
 use super::super::world::World;
 use super::locks::ELECTION;
 
@@ -35,9 +36,9 @@ async fn follow(client: &Client, mut stream: Stream) {
         let began = Instant::now();
         let before = world.history().revision();
         let next = timeout(PROMPT, stream.next::<LeaderResponse>()).await;
-        let history = &mut *world.history();
         match next {
             Ok(Ok(Some(response))) => {
+                let history = &mut *world.history();
                 let revision = history.observe(response.header, 0);
                 let kv = response.kv.expect("a leader has a key");
                 let has_led = (kv.mod_revision..=revision)
@@ -48,9 +49,10 @@ async fn follow(client: &Client, mut stream: Stream) {
             }
             Ok(Ok(None)) => panic!("Observe ends without an error"),
             Ok(Err(status)) => {
-                return client.check_failure(&rpc::OBSERVE, stream.place, opened, &status);
+                return client.check_end(&rpc::OBSERVE, &stream, &(), opened, Some(&status));
             }
             Err(_) => {
+                let history = &*world.history();
                 let current = leader(history, history.revision());
                 let is_settled = current.is_some() && current == leader(history, before);
                 let is_stale = is_settled && current != last && world.is_healthy_since(began);

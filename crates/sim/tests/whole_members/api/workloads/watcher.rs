@@ -5,11 +5,13 @@ use etched_proto::etcdserverpb as pb;
 use etched_proto::mvccpb::Event;
 use tokio::time::Instant;
 
-use super::super::history::{BULK, History, Span};
+use super::super::history::{BULK, History};
+use super::super::model::Span;
 use super::keys::any_span;
+use crate::exemptions::Exemption;
 
 pub(super) struct Watcher {
-    span: Span,
+    pub(super) span: Span,
     wants_previous: bool,
     wants_fragments: bool,
     pub(super) wants_progress: bool,
@@ -91,8 +93,10 @@ impl Watcher {
             let key = &event.kv.as_ref().expect("an event has a key").key;
             let expected = history.get(key, revision - 1).filter(|_| self.wants_previous);
             let previous = event.prev_kv.take();
-            let is_compacted = previous.is_none() && revision <= history.compacted;
-            assert!(previous == expected || is_compacted, "a previous value is wrong: {revision}");
+            let is_compacted = previous.is_none() && revision <= history.compacted();
+            let is_right =
+                previous == expected || Exemption::CompactedPreviousValue.covers(is_compacted);
+            assert!(is_right, "a previous value is wrong: {revision}");
         }
         let last = events.last().map_or(0, revision_of);
         let expected = history.events(&self.span, self.next, last);

@@ -11,12 +11,14 @@ use etched_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::super::client::{Client, REFUSED, Stream, Style, is, rpc};
 use super::super::history::{BULK, GUEST, History, KEYS, SECRETS};
+use super::super::model::Span;
 use super::super::plan::{Auth, Fault, below, millis};
 use super::watcher::{Creation, Watcher};
+use crate::exemptions::Exemption;
 
 /// Nobody writes the keys with this prefix.
 const QUIET: &str = "q/";
@@ -226,13 +228,10 @@ impl<'a> Follower<'a> {
         let Self { client, opened, .. } = *self;
         let world = &client.world;
         client.log(format_args!("loses its watch: {}", status.message()));
-        client.check_failure(&rpc::WATCH, self.stream.place, opened, status);
+        client.check_end(&rpc::WATCH, &self.stream, &(), opened, Some(status));
         // Enabling authentication ends all streams, and the proxy ends a stream if it cannot resume a watcher.
-        let may_lack_rights =
-            world.settings.auth == Auth::Later || client.user == GUEST && client.is_proxied();
-        let is_excused = may_lack_rights && status.code() == Code::Unavailable
-            || !world.is_healthy_since(opened);
-        assert!(is_excused, "a healthy cluster ends a watch stream: {status}");
+        let may_lack_rights = world.enables_auth_since(self.stream.place, opened)
+            || client.user == GUEST && client.is_proxied();
         let can_move = self.watchers.iter().all(|watcher| watcher.wants_progress);
         let is_retried = status.message() == REFUSED || is(status, Error::NoLeader);
         let is_lost = client.is_steered_since(opened, can_move) && !is_retried && !may_lack_rights;
@@ -274,8 +273,7 @@ impl<'a> Follower<'a> {
         self.received_bytes += response.encoded_len();
         let Some(response) = self.join_fragments(response) else { return true };
         let client = self.client;
-        let history = &mut *client.world.history();
-        let revision = history.observe(response.header, 0);
+        let revision = client.world.history().observe(response.header, 0);
         let pb::WatchResponse { watch_id, created, canceled, compact_revision, .. } = response;
         let count = response.events.len();
         client.log(format_args!(
@@ -285,6 +283,7 @@ impl<'a> Follower<'a> {
             self.check_denial(&response);
             return false;
         }
+        let history = &*client.world.history();
         if watch_id == -1 {
             for watcher in self.watchers.iter_mut().filter(|watcher| watcher.created.is_some()) {
                 watcher.on_progress(history, revision);
@@ -337,11 +336,11 @@ impl<'a> Follower<'a> {
 
     fn check_denial(&self, response: &pb::WatchResponse) {
         let reason = &response.cancel_reason;
-        let is_for_rights = ["permission denied", "user name is empty", "auth"];
-        assert!(
-            is_for_rights.iter().any(|it| reason.contains(it)),
-            "a watch is canceled: {reason}"
-        );
+        // A watch needs the rights of a Range from its member's own state.
+        let Span { key, end: range_end } = self.watchers[0].span.clone();
+        let range = pb::RangeRequest { key, range_end, serializable: true, ..Default::default() };
+        let status = Status::unknown(reason.rsplit("desc = ").next().unwrap_or_default());
+        self.client.check_end(&rpc::RANGE, &self.stream, &range, self.opened, Some(&status));
         let is_noticed =
             self.client.style == Style::Go || response.created || response.compact_revision > 0;
         assert!(is_noticed, "Python's client misses the cancellation of a watch");
@@ -349,8 +348,8 @@ impl<'a> Follower<'a> {
 
     fn on_compacted(&mut self, history: &History, at: usize, compacted: i64) -> bool {
         self.client.log(format_args!("is canceled after {} bytes", self.received_bytes));
-        let needed = self.first_needed(history, &self.watchers[at]);
-        let is_true = needed < compacted && compacted <= history.compacted;
+        let needed = self.first_needed(history, &self.watchers[at], compacted);
+        let is_true = needed < compacted && compacted <= history.compacted();
         assert!(
             is_true,
             "a watch is canceled for a compaction that spares it: {compacted}, from {needed}"
@@ -378,16 +377,18 @@ impl<'a> Follower<'a> {
     }
 
     /// The first revision whose compaction may cancel a watcher.
-    fn first_needed(&self, history: &History, watcher: &Watcher) -> i64 {
+    fn first_needed(&self, history: &History, watcher: &Watcher, compacted: i64) -> i64 {
         let world = &self.client.world;
         let Some(created) = watcher.created.filter(|created| created.is_synced) else {
             return watcher.next - i64::from(self.client.is_proxied());
         };
         if !self.client.is_proxied() {
             // Queued responses arrive before the cancellation, so the queue never held more than the client has received.
-            let is_queued =
-                world.settings.budgets.limit.is_none() && self.received_bytes < QUEUED_BYTES;
-            return watcher.next + if is_queued { QUEUED_REVISIONS } else { 0 };
+            let is_full =
+                world.settings.budgets.limit.is_some() || self.received_bytes >= QUEUED_BYTES;
+            let queued = watcher.next + QUEUED_REVISIONS;
+            let is_exempt = queued >= compacted && Exemption::ShortWatchQueue.covers(is_full);
+            return if is_exempt { watcher.next } else { queued };
         }
         // The proxy resumes at the last revision that it knows the watcher to have reached.
         let has_choice = world.settings.proxy.is_some_and(|proxy| proxy.endpoints > 1);
@@ -395,7 +396,11 @@ impl<'a> Follower<'a> {
             it.created.is_some_and(|it| it.is_synced && it.at <= created.at + PROMPT / 3)
         });
         // Enabling authentication also ends streams, and the proxy cannot request progress before that.
-        let only_faults_end_streams = world.settings.auth != Auth::Later;
+        let only_faults_end_streams = world.settings.auth != Auth::Later
+            || !history.rights.is_auth_enabled
+            || history.model.states_since(history.index_at(created.at - REFRESH))[0]
+                .users
+                .is_enabled;
         let is_predictable = has_choice && are_synced && only_faults_end_streams;
         let fault = world.liveness.sole(created.at).filter(|_| is_predictable);
         // An isolated member can still report its progress.
