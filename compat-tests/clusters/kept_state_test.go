@@ -80,6 +80,25 @@ func TestAWriteThatIsCommittedAfterASnapshotSucceeds(t *testing.T) {
 	require.EqualValues(t, 1, succeeds(t, soon(t), last.Range, key).Kvs[0].Version)
 }
 
+func TestAWriteThatASnapshotContainsIsNotProposedAgain(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members, relays := behindRelays(t, threeEtched, 0, StableLeader, "--snapshot-catchup-entries=5")
+	first, last := dialServices(t, members[0]), dialServices(t, members[2])
+	lastID := id(t, members[2])
+	sameHash(t, members)
+	relays[members[0]].DropResponses(lastID)
+	key := &pb.RangeRequest{Key: []byte("pending")}
+	result := make(chan error, 1)
+	go func() { result <- asked(last.Put, &pb.PutRequest{Key: key.Key})(t.Context()) }()
+	Eventually(t, "the commit of the write", func() bool { return succeeds(t, soon(t), first.Range, key).Count == 1 })
+
+	rejoinBySnapshot(t, t.Context(), members, separate(t, relays, members[2], lastID))
+	err := <-result
+	require.EqualValues(t, 1, succeeds(t, soon(t), last.Range, key).Kvs[0].Version)
+	require.Error(t, err, "the member has never applied the entry, so it cannot know the outcome")
+}
+
 func TestTheKeyOfACancelledCallIsDeletedAfterASnapshot(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)

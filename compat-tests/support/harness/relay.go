@@ -78,6 +78,9 @@ func (r *PeerRelay) Mute() {
 	r.network.Set(relay.Rules{{0, behind}: {Hole: true}, {behind, 0}: {Hole: true}})
 }
 
+// DropResponses discards the bytes that the server sends to the member with this id, which includes its raft messages.
+func (r *PeerRelay) DropResponses(id uint64) { r.network.Set(relay.Rules{{behind, id}: {Hole: true}}) }
+
 // Narrow passes no piece above `bytes` between the server and the members with these ids.
 func (r *PeerRelay) Narrow(bytes int, ids ...uint64) {
 	rules := relay.Rules{}
