@@ -70,7 +70,6 @@ func TestRenewalsGoOnWhileAStopWaitsForASlowClient(t *testing.T) {
 	s.Ended(t)
 }
 
-//test:timed
 // stopWithWaitingLock sends SIGTERM to the leader while a Lock call waits there, and returns when it has begun to stop.
 func stopWithWaitingLock(t *testing.T, members []*Server, q *lockQueue) (stopping *Server, open *grpc.ClientConn, won <-chan error) {
 	stopping = leader(t, members)
@@ -85,6 +84,7 @@ func stopWithWaitingLock(t *testing.T, members []*Server, q *lockQueue) (stoppin
 	return stopping, open, won
 }
 
+//test:timed
 func TestAStoppingMemberServesUntilAWaitingLockGetsItsTurn(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []Kind{Etcd, Etched} {
@@ -110,6 +110,7 @@ func TestAStoppingMemberServesUntilAWaitingLockGetsItsTurn(t *testing.T) {
 	}
 }
 
+//test:timed
 func TestALockThatArrivesDuringAStopGetsItsTurn(t *testing.T) {
 	t.Parallel()
 	NeedsEtched(t)
