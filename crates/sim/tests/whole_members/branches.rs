@@ -62,8 +62,10 @@ thread_local! {
     static MESSAGES: RefCell<BTreeSet<String>> = RefCell::default();
 }
 
-/// Starts counting messages in this process.
+/// Starts counting the messages of a run. Earlier messages of this thread are dropped, so that a repetition of a seed
+/// behaves like its first run.
 pub(crate) fn listen() {
+    MESSAGES.take();
     static LISTENS: Once = Once::new();
     LISTENS.call_once(|| {
         tracing::subscriber::set_global_default(Counter).expect("tests have no other subscriber");
