@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	electionpb "go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -97,6 +98,29 @@ func TestAWriteThatASnapshotContainsIsNotProposedAgain(t *testing.T) {
 	err := <-result
 	require.EqualValues(t, 1, succeeds(t, soon(t), last.Range, key).Kvs[0].Version)
 	require.Error(t, err, "the member has never applied the entry, so it cannot know the outcome")
+}
+
+// A waiting Lock, a Campaign and Observe use the same read after a snapshot, when the member may have a long backlog.
+func TestAnElectionReadWaitsForAMemberThatIsBehind(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched, StableLeader).Members
+	first := leader(t, members)
+	behind := without(members, first)[0]
+	slow := dialServices(t, behind)
+	elections := electionpb.NewElectionClient(behind.Dial(t))
+	resume := sync.OnceFunc(hang(t, behind, "apply"))
+	defer resume()
+	succeeds(t, soon(t), dialServices(t, first).Put, &pb.PutRequest{Key: []byte("election/1")})
+	ctx := streamContext(t, t.Context())
+	result := make(chan error, 1)
+	go func() { result <- asked(elections.Leader, &electionpb.LeaderRequest{Name: []byte("election")})(ctx) }()
+	// The second read ends after the request timeout of the election's read has passed.
+	for range 2 {
+		require.Error(t, asked(slow.Range, &pb.RangeRequest{Key: []byte("election/1")})(ctx))
+	}
+	resume()
+	require.NoError(t, <-result)
 }
 
 func TestTheKeyOfACancelledCallIsDeletedAfterASnapshot(t *testing.T) {

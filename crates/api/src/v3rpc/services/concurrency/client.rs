@@ -143,13 +143,20 @@ pub(super) async fn transact(
 
 /// Reads `ranges` in a single linearizable read. Returns the first key-value pair of each range, and the revision of
 /// the read.
+///
+/// As in etcd, the read waits without a limit for a member that has a quorum but is behind, for example after a snapshot.
 pub(super) async fn read_linearizable(
     client: &Client,
     ranges: Vec<pb::RangeRequest>,
 ) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
     let ranges = &ranges;
     let read = |api: Arc<Api>| async move {
-        api.member.wait_for_linearizable_read().await?;
+        while let Err(error) = api.member.wait_for_linearizable_read().await {
+            let phase = api.member.lifecycle.phase();
+            if error != Error::Timeout || !phase.is_published() || phase.lacks_quorum() {
+                return Err(error.into());
+            }
+        }
         read(client, api, ranges.clone()).await
     };
     client.frontend.across_restarts(read).await?
