@@ -55,13 +55,14 @@ const fn describe(condition: Condition) -> Option<[&'static str; 3]> {
         Condition::FileGone => [
             "has lost a data file, and cannot start again with its data",
             "Its database, or a WAL segment that it needs, was deleted or moved while the member had it open.",
-            "Do not stop any member yet. First run etcdctl snapshot save at this member. If the file was moved, move it \
-             back. Otherwise replace the member, or restore the snapshot if it is the only one. Its log has the path.",
+            "Do not stop any member yet. First run etcdctl snapshot save at this member. If the file was moved within its \
+             file system, move it back, but never put back a copy. Otherwise replace the member, or restore the snapshot \
+             if it is the only one. Its log has the path.",
         ],
         Condition::MembersForcedOut => [
             "has removed running members from its cluster",
             "It was started with --force-new-cluster. Enough of the removed voters have contacted it since to form a quorum with it.",
-            "Keep their data directories, which may have writes that this member lacks. Remove the flag \
+            "Keep all data directories, because each side may have writes that the other lacks. Remove the flag \
              (ETCD_FORCE_NEW_CLUSTER) from its settings, restart it directly, and then add the others as new members.",
         ],
         Condition::ForceNewCluster => [

@@ -93,17 +93,13 @@ fn restarts(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     })
 }
 
-/// Lists the members that may be in a crash loop, but neither count crashes nor have an older peer that counts restarts.
+/// Lists the members that may be in a crash loop, but do not count crashes. A peer reports only the fourth restart.
 /// Counts of lost connections are no substitute, because one graceful restart can add several.
 pub(super) fn unseen_crashes(facts: &Facts<'_>) -> Option<Unseen> {
     let cluster = facts.cluster;
     let is_young = |it: &&Member| cluster.uptime(it).is_some_and(|uptime| uptime < STABLE_SECONDS);
     let members = cluster.responding().filter(|it| it.probe.value(CRASHES).is_none());
-    let is_witnessed = |member: &Member| {
-        let mut witnesses = cluster.witnesses(member.id());
-        witnesses.any(|it| it.probe.value(CRASHES).is_some() && !is_young(&it))
-    };
-    let members: Vec<_> = members.filter(|it| is_young(it) && !is_witnessed(it)).collect();
+    let members: Vec<_> = members.filter(is_young).collect();
     let text = format!(
         "Recent crashes of {}: the uptime is under 4 minutes, and this server does not report crashes.",
         names(&members)
