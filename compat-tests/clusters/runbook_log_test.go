@@ -25,7 +25,8 @@ var missingLogFields = map[string][]string{
 }
 
 // compareLogs sets up a situation on both servers, and repeats its action until the server has logged all messages.
-// Then it compares their texts, levels and field names. Public runbooks and support scripts search for these messages.
+// Then it compares their texts, levels and field names. These messages are searched for by etcd's FAQ, by OpenShift's log
+// analyzer, runbooks and must-gather scripts, and by Rancher's troubleshooting guide.
 func compareLogs(t *testing.T, situation func(Kind) (s *Server, action func()), messages ...string) {
 	t.Parallel()
 	NeedsEtched(t)
@@ -92,6 +93,51 @@ func TestRunbooksFindAnUnreachablePeerInTheLog(t *testing.T) {
 		members[2].Kill()
 		return members[0], func() {}
 	}, "failed to reach the peer URL")
+}
+
+func TestRunbooksFindARestartInTheLog(t *testing.T) {
+	compareLogs(t, func(kind Kind) (*Server, func()) {
+		s := Start(t, kind)
+		s.Stop(t)
+		s.Restart(t)
+		return s, func() {}
+	}, "restarting local member")
+}
+
+func TestRunbooksFindLeaderChangesInTheLog(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	for _, kind := range []Kind{Etcd, Etched} {
+		members := StartCluster(t, []Kind{kind, kind, kind}).Members
+		lead(t, members, members[0])
+		ids := fmt.Sprintf("raft.node: %x %%s leader %x at term", id(t, members[2]), id(t, members[0]))
+		members[0].Kill()
+		for _, verb := range []string{"elected", "lost"} {
+			Within(t, time.Minute, fmt.Sprint(kind, ": ", verb), func() bool {
+				return strings.Contains(members[2].Log(), fmt.Sprintf(ids, verb))
+			})
+		}
+		killAll(members...)
+	}
+}
+
+func TestRunbooksFindAnUnknownPeerInTheLog(t *testing.T) {
+	compareLogs(t, func(kind Kind) (*Server, func()) {
+		s := Start(t, kind)
+		listed, err := client(t, s).MemberList(t.Context())
+		require.NoError(t, err)
+		return s, func() {
+			for _, cluster := range []uint64{listed.Header.ClusterId, 1} {
+				request, err := http.NewRequestWithContext(t.Context(), http.MethodGet, s.PeerURL()+"/raft/stream/message/1", nil)
+				require.NoError(t, err)
+				request.Header = http.Header{"X-Etcd-Cluster-Id": {fmt.Sprintf("%x", cluster)}, "X-Server-From": {"1"},
+					"X-Server-Version": {"3.7.0"}, "X-Min-Cluster-Version": {"3.6.0"}}
+				response, err := http.DefaultClient.Do(request)
+				require.NoError(t, err)
+				require.NoError(t, response.Body.Close())
+			}
+		}
+	}, "failed to find remote peer in cluster", "request cluster ID mismatch")
 }
 
 //test:long

@@ -317,7 +317,14 @@ impl Transport {
         }
         let Some(peer) = self.peer(from) else {
             self.add_remote_from_headers(from, request.headers());
-            return refuse(StatusCode::NOT_FOUND, "error sender not found", to);
+            tracing::warn!(
+                "local-member-id" = %Hex(self.local.config.id),
+                "remote-peer-id-stream-handler" = %Hex(self.local.config.id),
+                "remote-peer-id-from" = %Hex(from),
+                "cluster-id" = %Hex(self.local.config.cluster_id),
+                "failed to find remote peer in cluster"
+            );
+            return Err((StatusCode::NOT_FOUND, "error sender not found"));
         };
         if to != Hex(self.local.config.id).to_string() {
             return refuse(StatusCode::PRECONDITION_FAILED, "to field mismatch", to);

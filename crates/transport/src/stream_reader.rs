@@ -203,6 +203,14 @@ fn deliver(link: &Link, message: Message) {
     let Err(refused) = link.local.process(message) else { return };
     if refused == MessageRefused::Full {
         link.local.metrics.peer(from).received_failures.add(1);
+        return tracing::warn!(
+            "message-type" = wire::kind_name(kind),
+            "local-member-id" = %Hex(link.local.config.id),
+            from = %Hex(from),
+            "remote-peer-id" = %Hex(link.id),
+            "remote-peer-active" = link.status.active_since().is_some(),
+            "dropped internal Raft message since receiving buffer is full (overloaded network)"
+        );
     }
     tracing::warn!(
         "message-type" = wire::kind_name(kind),
