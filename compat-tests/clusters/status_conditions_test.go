@@ -49,6 +49,36 @@ func TestStatusReportsRepeatedCrashesUntilAGracefulRestart(t *testing.T) {
 	require.Regexp(t, `"uptimeSeconds":\d`, status.settles().output)
 }
 
+func TestStatusReportsFiveCrashesOfTheLeader(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched).Members
+	for range 5 {
+		s := leader(t, members)
+		s.Kill()
+		s.Restart(t)
+	}
+	statusThrough(t, members[0]).blocks("crashes-repeated")
+}
+
+func TestStatusNamesAMemberOfEtcd35InANewerCluster(t *testing.T) {
+	t.Parallel()
+	NeedsEtched(t)
+	members := StartCluster(t, threeEtched).Members
+	old, status := members[2], statusThrough(t, members[0])
+	Within(t, time.Minute, "the cluster version", func() bool {
+		answer, err := client(t, old).Status(soon(t), old.URL())
+		return err == nil && answer.StorageVersion == "3.7.0"
+	})
+	old.Stop(t)
+	converted := old.DataDir + ".etcd"
+	output, err := exec.Command(Binary("etchedutl"), "migrate", "--to=etcd-3.5", "--data-dir", old.DataDir, "--out-dir", converted).CombinedOutput()
+	require.NoError(t, err, "%s", output)
+	old.Kind, old.DataDir = "etcd-3.5", converted
+	old.Restart(t)
+	status.blocks("version-too-old m2")
+}
+
 //test:long
 func TestStatusPassesEachStepOfARollingRestartOfFiveLeaders(t *testing.T) {
 	forStatusKinds(t, []Kind{Etched, Etcd}, func(t *testing.T, kind Kind) {

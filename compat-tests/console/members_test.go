@@ -5,6 +5,8 @@ import (
 	"encoding/json"
 	"io"
 	"net/http"
+	"os"
+	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
@@ -40,6 +42,19 @@ func TestTheMembersOfTheConsoleHaveTheFieldsOfAllReleases(t *testing.T) {
 	metrics := has(member["metrics"], "is_etched has_leader peers is_repairing repairs syncs calls slow_watchers clients certificates failed_reloads")
 	require.NotEmpty(t, answer["cluster_id"])
 	require.Equal(t, []any{true, true, false}, []any{status["is_leader"], metrics["has_leader"], member["is_denied"]})
+}
+
+func TestTheConsoleShowsAConditionThatAMemberExports(t *testing.T) {
+	NeedsEtched(t)
+	s := Start(t, Etched)
+	c := startConsoleAt(t, s)
+	shows := func() bool { return strings.Contains(c.ask("members", fields{}), `"id":"file-gone"`) }
+	require.False(t, shows())
+	database := filepath.Join(s.DataDir, "member", "snap", "db")
+	require.NoError(t, os.Rename(database, database+".moved"))
+	WithinSlowly(t, time.Minute, "the finding", shows)
+	require.NoError(t, os.Rename(database+".moved", database))
+	WithinSlowly(t, time.Minute, "the end of the finding", func() bool { return !shows() })
 }
 
 func TestTheConsoleAddsNoLoadToSlowMembers(t *testing.T) {

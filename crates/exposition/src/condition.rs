@@ -127,7 +127,7 @@ conditions! {
     MembersForcedOut = "members-forced-out", Warning, BLOCKS, "TROUBLESHOOTING.md#force-new-cluster-removed-running-members";
     WalCannotGrow = "wal-cannot-grow", Warning, BLOCKS, "STATUS.md#warnings";
     MemoryLow = "memory-low", Warning, PASSES, "LIMITS.md#memory-budgets";
-    UnknownCondition = "unknown-condition", Warning, PASSES, "STATUS.md#warnings";
+    UnknownCondition = "unknown-condition", Warning, BLOCKS, "STATUS.md#warnings";
 
     MemberRepaired = "member-repaired", Note, PASSES, "REPAIR.md#after-a-repair";
     SettingIgnored = "setting-ignored", Note, PASSES, "TROUBLESHOOTING.md#a-member-does-not-answer";

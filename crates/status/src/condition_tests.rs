@@ -22,7 +22,7 @@ fn a_condition_that_a_member_exports_is_reported_even_if_it_is_unknown() {
         ("memory-low", "warning", "memory-low m3", true),
         ("auth-disabled", "note", "", true),
         ("new", "critical", "unknown-condition m3", false),
-        ("new", "warning", "unknown-condition m3", true),
+        ("new", "warning", "unknown-condition m3", false),
         ("new", "note", "", true),
     ] {
         let series = format!("etched_condition{{condition=\"{id}\",severity=\"{severity}\"}}");
@@ -109,6 +109,26 @@ fn only_a_member_that_reports_no_delays_needs_frequent_calls() {
         probe.local.times.push(Duration::from_millis(300));
         let cluster = Cluster::new(Some(&list("m", &[1])), vec![probe]);
         assert_eq!(has_unexplained_delays(&cluster), wanted);
+    }
+}
+
+#[test]
+fn an_expired_peer_ca_blocks_restarts_only_if_no_other_ca_is_valid() {
+    let time = Timestamp::now().as_second() - 1;
+    for (is_last, is_secure) in [(true, true), (false, true), (true, false)] {
+        let metrics = ["client", "peer"].map(|port| {
+            format!(
+                "etched_certificate_expiry_timestamp_seconds{{kind=\"ca\",name=\"old\",port=\"{port}\"}} {time}\n\
+                 etched_certificate_authorities_invalid{{port=\"{port}\"}} {}\n",
+                u8::from(is_last)
+            )
+        });
+        let mut list = list("m", &[1, 2, 3]);
+        list.members[0].peer_ur_ls.extend(is_secure.then(|| "https://m1:3".to_owned()));
+        let probes = Vec::from([1, 2, 3].map(|id| serving(id, &metrics.concat())));
+        let report = diagnose(&Cluster::new(Some(&list), probes));
+        assert!(found(&report).starts_with("certificate-expires m1"), "{report:?}");
+        assert_eq!(report.is_settled, !(is_last && is_secure), "{report:?}");
     }
 }
 

@@ -199,7 +199,8 @@ fn what_was_not_seen_is_not_healthy() {
             (Health::Unknown, None, false)
         );
     }
-    assert_eq!(with_third(Probe { scrapes: None, ..serving(3, "") }).health, Health::Unknown);
+    let without_metrics = with_third(Probe { scrapes: None, ..serving(3, "") });
+    assert_eq!((without_metrics.health, without_metrics.is_settled), (Health::Unknown, false));
 }
 
 #[test]

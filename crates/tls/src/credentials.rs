@@ -158,6 +158,7 @@ impl Credentials {
         Report {
             own: chain.filter_map(Expiry::from_der).min(),
             authorities: self.roots().map(|roots| roots.expiries()).unwrap_or_default(),
+            lacks_valid_authority: self.roots().is_some_and(|it| !it.has_valid(UnixTime::now())),
             callers: Vec::new(),
             has_refused_files: self.pair.as_ref().is_some_and(|(.., pair)| pair.has_failed())
                 || self.roots.as_ref().is_some_and(|(_, roots)| roots.has_failed()),

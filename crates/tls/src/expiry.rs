@@ -47,6 +47,8 @@ pub struct Report {
     pub own: Option<Expiry>,
     /// The CAs in the CA file.
     pub authorities: Vec<Expiry>,
+    /// Whether there is a CA file in which no certificate is valid now.
+    pub lacks_valid_authority: bool,
     /// The callers whose certificates expire soon, or have expired within the last day.
     pub callers: Vec<Expiry>,
     /// Whether a changed file was rejected.

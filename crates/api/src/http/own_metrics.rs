@@ -92,6 +92,7 @@ fn conditions(text: &mut String, api: &Api) {
 fn certificates(text: &mut String, api: &Api) {
     let mut expiries = Vec::new();
     let mut warnings = Vec::new();
+    let mut invalid_authorities = Vec::new();
     let mut refusals = Vec::new();
     for side in api.certificate_expiries() {
         let port = format!("port=\"{}\"", side.port);
@@ -100,12 +101,15 @@ fn certificates(text: &mut String, api: &Api) {
             expiries.push((format!("kind=\"{kind}\",name=\"{name}\",{port}"), time));
         }
         warnings.push((port.clone(), u8::from(side.expires_soon)));
+        invalid_authorities.push((port.clone(), u8::from(side.lacks_valid_authority)));
         refusals.push((port, u8::from(side.has_refused_files)));
     }
     let help = "Unix time at which a certificate expires. The member's own certificate has no kind or name label.";
     family(text, "certificate_expiry_timestamp_seconds", "gauge", help, expiries);
     let help = "1 if the member's own certificate is due for renewal, considering its lifetime.";
     family(text, "certificate_expires_soon", "gauge", help, warnings);
+    let help = "1 if no certificate in the CA file is valid now.";
+    family(text, "certificate_authorities_invalid", "gauge", help, invalid_authorities);
     let help = "1 if a changed TLS file is unusable, so that its previous contents remain in use.";
     family(text, "certificate_reload_failed", "gauge", help, refusals);
 }

@@ -97,6 +97,8 @@ pub struct Certificates {
     pub expires_soon: bool,
     /// The kind, name and expiry time of the other certificates. The names need no escaping in a metric label.
     pub others: Vec<(&'static str, String, i64)>,
+    /// Whether there is a CA file in which no certificate is valid now.
+    pub lacks_valid_authority: bool,
     /// Whether a certificate file has changed but was rejected.
     pub has_refused_files: bool,
 }

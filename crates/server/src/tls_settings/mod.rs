@@ -102,6 +102,7 @@ impl TlsSettings {
                 expires_soon: report.own.as_ref().is_some_and(etched_tls::Expiry::is_near),
                 own: report.own.map(|expiry| expiry.time),
                 others: others.collect(),
+                lacks_valid_authority: report.lacks_valid_authority,
                 has_refused_files: report.has_refused_files,
             }
         };

@@ -75,8 +75,9 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
             .filter(|it| it.expiry < facts.cluster.now + NOTICE)
         {
             // Report each CA and client certificate only once, because all members report the same ones.
-            if it.kind.is_empty() || named.insert((it.name, it.expiry)) {
-                findings.push(expires(facts, member, it));
+            let finding = expires(facts, member, it);
+            if it.kind.is_empty() || named.insert((it.name, it.expiry, finding.severity)) {
+                findings.push(finding);
             }
         }
     }
@@ -105,8 +106,10 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
         }),
     };
     let is_used = uses_tls(facts, member, &port);
+    let mut invalid = member.probe.positive("etched_certificate_authorities_invalid");
     let severity = match kind {
         "" if expiry < now && is_used => Critical,
+        "ca" if expiry < now && is_used && invalid.any(|it| it.label("port") == port) => Critical,
         "" if expiry >= now && is_short_lived => Note,
         _ => Warning,
     };

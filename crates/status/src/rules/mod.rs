@@ -42,7 +42,8 @@ pub fn diagnose(cluster: &Cluster) -> Report {
     let takes_writes = if cluster.alarms().is_empty() { facts.commits() } else { Some(false) };
     let is_settled = !all.iter().any(Finding::blocks_restarts)
         && takes_writes == Some(true)
-        && facts.members(|state| state != State::Serving).is_empty();
+        && facts.members(|state| state != State::Serving).is_empty()
+        && !facts.states.iter().any(|(member, state)| unseen::lacks_metrics(member, *state));
     all.sort_by_key(|finding| finding.severity);
     let (notes, findings): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|it| it.severity == Severity::Note);

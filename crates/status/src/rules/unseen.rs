@@ -66,12 +66,17 @@ fn serves_only_grpc(member: &Member, state: State<'_>) -> bool {
     state == State::Serving && member.probe.scrape().is_none() && member.probe.rejects_scrapes
 }
 
+/// Whether the member should provide metrics, but has not. The conditions that it exports are then unknown.
+pub(super) fn lacks_metrics(member: &Member, state: State<'_>) -> bool {
+    member.probe.scrape().is_none() && !member.probe.is_proxy() && !serves_only_grpc(member, state)
+}
+
 fn without_metrics(facts: &Facts<'_>) -> Option<Unseen> {
     let states = facts.states.iter().filter(|(member, state)| serves_only_grpc(member, *state));
     let members: Vec<_> = states.map(|(member, _)| *member).collect();
     let text = format!(
-        "The disk, links and certificates of {}: the client URL serves no metrics. To check them, add a URL from \
-         --listen-client-http-urls or --listen-metrics-urls to --endpoints.",
+        "The crashes, settings, files, disk, links and certificates of {}: the client URL serves no metrics. To check \
+         them, add a URL from --listen-client-http-urls or --listen-metrics-urls to --endpoints.",
         names(&members)
     );
     (!members.is_empty()).then_some(Unseen { text, is_essential: false })
@@ -97,7 +102,7 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
             "The status and alarms of {name}: {}.",
             probe.refusal().unwrap_or("no response in time")
         ))
-    } else if probe.scrape().is_none() && !probe.is_proxy() && !serves_only_grpc(member, state) {
+    } else if lacks_metrics(member, state) {
         let reason = probe.scrape_error.as_deref().unwrap_or("no response in time");
         Some(format!(
             "The disk, links and certificates of {name}: {} returned no metrics ({reason}). If the member uses \

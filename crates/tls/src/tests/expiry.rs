@@ -41,11 +41,13 @@ fn an_expired_ca_is_named_as_the_cause_and_one_that_was_extended_is_not_reported
     let refusal = directory.connect(&server, &[&client]).unwrap_err();
     assert!(refusal.contains("certificate has expired"), "{refusal}");
     assert!(server.report().authorities[0].is_near());
+    assert!(server.report().lacks_valid_authority);
     let extended = authority("old").self_signed(&ca.key).unwrap().pem();
     directory
         .write("ca.pem", ca.pem + &extended + &root(during(-900, -800, authority("older"))).pem);
     assert!(directory.takes(&server, &[&client]));
     assert!(!server.report().authorities.iter().any(crate::Expiry::is_near));
+    assert!(!server.report().lacks_valid_authority);
 }
 
 #[test]
