@@ -180,8 +180,12 @@ func (m *machine) becomesReady() bool {
 }
 
 func (c *cluster) command(program string, arguments ...string) {
+	c.commandWithin(patienceWithEtched, program, arguments...)
+}
+
+func (c *cluster) commandWithin(limit time.Duration, program string, arguments ...string) {
 	c.say("%s %v", filepath.Base(program), arguments)
-	ctx, cancel := context.WithTimeout(context.Background(), patienceWithEtched)
+	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	if output, err := exec.CommandContext(ctx, program, arguments...).CombinedOutput(); err != nil {
 		must(fmt.Errorf("%s: %w: %s", filepath.Base(program), err, output))

@@ -14,7 +14,9 @@ import (
 
 const (
 	growthPercentMax = 3
-	sampleEvery      = 5 * time.Second
+	// loadPercentMin is the share of the second quarter's load that the last quarter must have.
+	loadPercentMin = 80
+	sampleEvery    = 5 * time.Second
 	// shortestRun has a first quarter that outlasts the five minutes of a token's lifetime and of a checkpoint interval.
 	shortestRun = 30 * time.Minute
 	// segmentKiB is a WAL segment of 64 MB, and some room for the batch that overfills it.
@@ -58,6 +60,7 @@ var gauges = [gaugeCount]struct {
 type sample struct {
 	elapsed             time.Duration
 	revision, compacted int64
+	visits              int64
 	values              [gaugeCount]int64
 }
 
@@ -94,6 +97,20 @@ func growing(samples []sample) (columns []string, err error) {
 		}
 	}
 	return columns, nil
+}
+
+// fading returns the kinds of load that have fallen off by the last quarter. An idle member would show no growth either.
+func fading(samples []sample) (kinds []string) {
+	for kind, total := range map[string]func(sample) int64{
+		"revisions": func(one sample) int64 { return one.revision },
+		"visits":    func(one sample) int64 { return one.visits },
+	} {
+		added := func(part []sample) int64 { return total(part[len(part)-1]) - total(part[0]) }
+		if last := added(quarter(samples, 4)); last == 0 || 100*last < loadPercentMin*added(quarter(samples, 2)) {
+			kinds = append(kinds, kind)
+		}
+	}
+	return kinds
 }
 
 // levelRun has memory that fills in the first fifth, and then follows a sawtooth with rare peaks.
@@ -145,6 +162,14 @@ func TestGrowthCheckFindsASlowLeak(t *testing.T) {
 			require.Equal(t, []string{column}, withLeak(leak.reported))
 		})
 	}
+}
+
+func TestGrowthCheckNoticesThatTheLoadHasEnded(t *testing.T) {
+	samples := levelRun(time.Hour)
+	for at := range samples {
+		samples[at].revision, samples[at].visits = int64(at), int64(min(at, len(samples)*7/8))
+	}
+	require.Equal(t, []string{"visits"}, fading(samples))
 }
 
 func TestGrowthCheckRefusesToJudgeAShortRun(t *testing.T) {

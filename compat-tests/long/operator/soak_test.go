@@ -41,13 +41,15 @@ const (
 	// otherWrites is about what the operator's clients and the visitors add to each second.
 	otherWrites = 20
 	// historyMax keeps the database far below its quota.
-	historyMax           = 300_000
+	historyMax           = 600_000
 	compactionsOfHistory = 10
+	// verifyLimit is for one restore of the backup, which replays all changes since the last base.
+	verifyLimit = 5 * time.Minute
 )
 
 var (
 	minutes   = flag.Float64("minutes", 120, "the duration of the long run")
-	revisions = flag.Int64("revisions", 20_000_000, "the revision at which it ends earlier")
+	revisions = flag.Int64("revisions", 20_000_000, "the revision at which it ends earlier, if it has run long enough to judge")
 	factor    = flag.Float64("scale", 1, "a factor for its objects and its default rate")
 	rate      = flag.Float64("rate", 0, "its writes of objects per second; 0 means 90 times the scale")
 )
@@ -118,6 +120,8 @@ type soak struct {
 	samples        []sample
 	visits         atomic.Int64
 	savedSnapshots int64
+	// backupGaps are the log lines about revisions that the backup has missed while a member was spared.
+	backupGaps []string
 }
 
 func (s *soak) backupFolder() string { return filepath.Join(s.dir, "backup") }
@@ -194,7 +198,9 @@ func (s *soak) spare(until time.Time) {
 	})()
 	// The procedures are dealt like cards, so that the quarters of a run are alike.
 	deck := append(slices.Clone(sparing), procedure{"save a snapshot", s.saveSnapshot})
-	for card := 0; time.Now().Before(until) && s.latest.Load() < *revisions; card = (card + 1) % len(deck) {
+	judgeable := time.Now().Add(shortestRun + 2*sampleEvery)
+	hasEnough := func() bool { return s.latest.Load() >= *revisions && time.Now().After(judgeable) }
+	for card := 0; time.Now().Before(until) && !hasEnough(); card = (card + 1) % len(deck) {
 		if card == 0 {
 			s.random.Shuffle(len(deck), func(a, b int) { deck[a], deck[b] = deck[b], deck[a] })
 		}
@@ -268,7 +274,7 @@ func (s *soak) compareBackup() {
 		})
 		for _, endpoint := range s.endpoints() {
 			arguments := []string{"backup", "verify", "--from", s.backupFolder(), "--endpoints", endpoint, fmt.Sprint("--revision=", revision)}
-			s.command(tool, slices.Concat(arguments, s.asBackup)...)
+			s.commandWithin(verifyLimit, tool, slices.Concat(arguments, s.asBackup)...)
 		}
 	}); err != nil {
 		s.noteHarm(wrongBackup, err)
@@ -313,6 +319,7 @@ func (s *soak) run(t *testing.T, rate float64) {
 	s.judge(t)
 	// After a restart of all members, the backup has a new base, which would hide wrong pieces.
 	s.compareBackup()
+	s.backupGaps = s.logged("backup", "are missing", "has compacted the last revision")
 
 	s.spared = nil
 	for _, p := range closing {
@@ -336,5 +343,6 @@ func TestLoad(t *testing.T) {
 	s.mu.Unlock()
 	t.Run("no acknowledged write or event is lost", func(t *testing.T) { require.Empty(t, s.takeHarm()) })
 	t.Run("no healthy member is repaired", func(t *testing.T) { require.Empty(t, s.repairs()) })
+	t.Run("the backup has skipped no revision", func(t *testing.T) { require.Empty(t, s.backupGaps) })
 	t.Run("the backup has the hash of each member", func(t *testing.T) { require.Empty(t, ofBackup) })
 }

@@ -28,7 +28,7 @@ func (s *soak) record(ctx context.Context, member int, dir string) {
 	must(err)
 	began := time.Now()
 	every(ctx, sampleEvery, func() {
-		one := sample{time.Since(began), s.latest.Load(), s.compacted.Load(), s.measure(member, dir)}
+		one := sample{time.Since(began), s.latest.Load(), s.compacted.Load(), s.visits.Load(), s.measure(member, dir)}
 		s.samples = append(s.samples, one)
 		row := fmt.Sprintf("%.0f,%d,%d", one.elapsed.Seconds(), one.revision, one.compacted)
 		for _, value := range one.values {

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	visitEvery      = 500 * time.Millisecond
+	visitEvery      = 200 * time.Millisecond
 	visitorPassword = "secret"
 	visitorPrefix   = "/visitors/"
 	listedPrefix    = "/registry/pods/"

@@ -120,6 +120,7 @@ func (s *soak) judge(t *testing.T) {
 			t.Skip(err)
 		}
 		require.NoError(t, err)
+		require.Empty(t, fading(s.samples), "this load has fallen below %d %%", loadPercentMin)
 		require.Empty(t, grown, "these grow by more than %d %%", growthPercentMax)
 	})
 }
