@@ -7,6 +7,7 @@ mod fake_peers;
 mod files;
 mod full_disk;
 mod hash_checks;
+mod joining;
 mod monitoring;
 mod repair_requests;
 mod running;
