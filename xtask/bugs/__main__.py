@@ -33,7 +33,7 @@ SIMULATIONS = {
     "api": "simulated_clients_get_what_is_promised",
 }
 # The explicit scenarios that run with the fixed seeds of a simulation, by the start of their names.
-SCENARIOS = {"members": "scenarios::", "membership": "scenarios::", "operator": "operator::scenarios::"}
+SCENARIOS = {"members": "scenarios::", "membership": "scenarios::"}
 # Without `--gate`, a finder tries the seeds from 1 to this one.
 SEEDS_MAX = {"membership": 1000, "members": 300, "operator": 100, "api": 3000, "robust": 30}
 # These suites can also fail by chance. So their failure counts only if its output has the text `says`.

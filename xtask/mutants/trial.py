@@ -25,7 +25,7 @@ MEMORY_KIB = 4 << 20
 # Processor time after which a long test is ended.
 SECONDS_MAX = 2
 # Each seed of these tests reaches other code, and counts as a test of its own.
-SEEDS = {"operator::simulated_operators_lose_nothing": 28}
+SEEDS = {"api::simulated_operators_lose_nothing": 28}
 # Root would not reach the code for files that refuse writes.
 WITH_PERMISSIONS = ["setpriv", "--bounding-set=-dac_override", "--inh-caps=-dac_override"] if os.geteuid() == 0 else []
 
@@ -55,7 +55,8 @@ def run(test: Test, seconds: float, **environment: str) -> tuple[int, float]:
     limits = f'ulimit -v {MEMORY_KIB}; ulimit -c 0; ulimit -St {int(seconds)}; exec "$0" --exact "$1"'
     with tempfile.TemporaryDirectory() as folder, subprocess.Popen(
             [*WITH_PERMISSIONS, "sh", "-c", limits, test.program, name], cwd=test.folder, start_new_session=True,
-            env={**os.environ, **SAME_INPUTS, **environment, "ETCHED_SEED": seed or "1", "TMPDIR": folder},
+            env={**os.environ, **SAME_INPUTS, **environment, "ETCHED_SEED": seed or "1", "ETCHED_SHRINK": "0",
+                 "TMPDIR": folder},
             stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         # For a test that waits for ever. Other programs may make a test slow, so this limit is much higher.
         timer = threading.Timer(15 + 5 * seconds, os.killpg, (process.pid, signal.SIGKILL))
@@ -63,7 +64,9 @@ def run(test: Test, seconds: float, **environment: str) -> tuple[int, float]:
         _, status, used = os.wait4(process.pid, 0)
         timer.cancel()
         process.returncode = status
-    return status, used.ru_utime + used.ru_stime
+    spent = used.ru_utime + used.ru_stime
+    # The simulation of the API runs its seed in a child process, whose end by the limit looks like a failure.
+    return signal.SIGXCPU if status != 0 and spent >= int(seconds) else status, spent
 
 
 def was_ended(status: int) -> bool:

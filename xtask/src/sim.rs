@@ -2,7 +2,7 @@
 //!
 //! These are the gate's simulation tests, built with optimisation, debug assertions and overflow checks. A failure
 //! prints its seed. To reproduce it, run `ETCHED_SEED=... cargo test -p etched-sim --test whole_members simulated`.
-//! A passing run prints a few lines for each simulation: its seeds, its exemptions and its rarest branch.
+//! A passing run prints a few lines for each profile: its seeds, its exemptions and its rarest branch.
 
 use crate::tools;
 

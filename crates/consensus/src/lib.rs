@@ -42,8 +42,9 @@ pub use convert::{ConfChange, ConfChangeKind, InvalidConfChange};
 pub use etched_wal::{Entry, EntryKind};
 pub use implied_commit::implied_hard_state;
 pub use node::{
-    Binding, Config, DISK_STALL_MAX, FlowLimits, InitialState, Node, Output, PeerProgress,
-    Proposed, Role, SoftState,
+    APPEND_LATE, Binding, Config, DISK_STALL_MAX, FlowLimits, InitialState, Node, OFFERED_ROUNDS,
+    Output, PeerProgress, Proposed, RESIGN_COOLDOWN_ROUNDS, ROUND_MIN, Role, SoftState,
+    WINDOW_ROUNDS,
 };
 pub use reads::ReadState;
 pub use recover::{force_new_cluster, keep_committed};

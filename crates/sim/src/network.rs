@@ -28,6 +28,16 @@ pub struct Packet<S> {
     pub state: Option<S>,
 }
 
+/// Whether raft must tolerate a second copy of a message. The real transport duplicates nothing, and raft relies on that
+/// for two kinds of request.
+pub fn may_be_duplicated(message: &Message) -> bool {
+    match message.r#type() {
+        MessageType::MsgReadIndex => false,
+        MessageType::MsgProp => message.term() != 0,
+        _ => true,
+    }
+}
+
 /// The messages in flight. `S` is the state that a snapshot carries.
 #[derive(Debug)]
 pub struct Network<S> {
@@ -64,13 +74,7 @@ impl<S: Clone> Network<S> {
         if rng.chance(loss) {
             return None;
         }
-        // The real transport duplicates nothing. Raft relies on that only for these two kinds of request.
-        let may_double = match packet.message.r#type() {
-            MessageType::MsgReadIndex => false,
-            MessageType::MsgProp => packet.message.term() != 0,
-            _ => true,
-        };
-        let copies = 1 + usize::from(may_double && rng.chance(twice));
+        let copies = 1 + usize::from(may_be_duplicated(&packet.message) && rng.chance(twice));
         let mut last = step;
         for _ in 0..copies {
             let mut latency = 1 + rng.below_u64(delay + 1);
@@ -95,7 +99,7 @@ impl<S: Clone> Network<S> {
         due.into_values().filter(passes).collect()
     }
 
-    /// Delivers the packet again at `step`, because its receiver is paused.
+    /// Delivers a packet that has already arrived once more, at `step`.
     pub fn defer(&mut self, packet: Packet<S>, step: u64) {
         self.sent += 1;
         self.in_flight.insert((step, self.sent), packet);

@@ -33,6 +33,7 @@ use crate::{Error, logger, message};
 
 use failover::Failover;
 use fitness::Fitness;
+pub use fitness::{OFFERED_ROUNDS, RESIGN_COOLDOWN_ROUNDS, ROUND_MIN, WINDOW_ROUNDS};
 use flow::Flow;
 pub use flow::FlowLimits;
 use forwarded::Forwarded;
@@ -40,8 +41,8 @@ pub use forwarded::{Binding, Proposed};
 use preference::Preference;
 use removed_leader::RemovedLeader;
 use retention::SnapshotHold;
-pub use stall::DISK_STALL_MAX;
 use stall::Stall;
+pub use stall::{APPEND_LATE, DISK_STALL_MAX};
 pub use types::{Config, InitialState, Output, PeerProgress, Role, SoftState};
 
 /// An append that was returned to the caller but is not yet known to be on disk.

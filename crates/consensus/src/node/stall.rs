@@ -16,7 +16,7 @@ use crate::message;
 /// A leader resigns if appends are pending and its disk completes none for this long.
 pub const DISK_STALL_MAX: Duration = Duration::from_secs(5);
 /// An append counts as late once it has been pending for this long.
-const APPEND_LATE: Duration = Duration::from_secs(1);
+pub const APPEND_LATE: Duration = Duration::from_secs(1);
 /// Maximum number of election timeouts by which a leader with a slow disk postpones its quorum check.
 const QUORUM_DELAY_TIMEOUTS: usize = 2;
 

@@ -186,10 +186,29 @@ impl<D: Disk> Log<D> {
             || self.shared_log.member.store.disk.log_is_full() && retries()
     }
 
-    /// Runs one iteration of the log thread's loop on the calling thread.
+    /// The index of the last entry or snapshot that has been written.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn run_once(&self) -> Result<(), Error> {
-        self.shared_log.write_waiting(&mut Vec::new())?;
+    pub(super) fn last_index(&self) -> u64 {
+        self.shared_log.writer.lock().writer().last_index()
+    }
+
+    /// The number of jobs that the log thread would take now.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn queued_jobs(&self) -> usize {
+        let mut jobs = Vec::new();
+        self.shared_log.jobs.take(&mut jobs);
+        let count = jobs.len();
+        self.shared_log.jobs.append(&mut jobs);
+        count
+    }
+
+    /// Runs one iteration of the log thread's loop on the calling thread. It takes at most `jobs_max` jobs.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn run_once(&self, jobs_max: usize) -> Result<(), Error> {
+        let mut jobs = Vec::new();
+        self.shared_log.jobs.take(&mut jobs);
+        self.shared_log.jobs.append(&mut jobs.split_off(jobs_max.min(jobs.len())));
+        self.shared_log.write(&mut jobs)?;
         self.shared_log.reserve(clock::now());
         Ok(())
     }
@@ -250,6 +269,11 @@ impl<D: Disk> SharedLog<D> {
     /// should exit.
     fn write_waiting(&self, jobs: &mut Vec<Job>) -> Result<bool, Error> {
         self.jobs.take(jobs);
+        self.write(jobs)
+    }
+
+    /// Like [`Self::write_waiting`], for jobs that were already taken from the queue.
+    fn write(&self, jobs: &mut Vec<Job>) -> Result<bool, Error> {
         let should_continue = !jobs.iter().any(|job| matches!(job, Job::End));
         jobs.retain(|job| matches!(job, Job::Append(_)));
         if jobs.is_empty() {

@@ -48,6 +48,8 @@ pub struct SteppedMember<D: Disk> {
     flusher: Flusher,
     /// The fixed time that [`Self::settle`] passes to raft.
     settles_at: Instant,
+    /// The number of jobs in the write that [`Self::begin_log_write`] has begun.
+    log_jobs: Option<usize>,
     _jobs: DeferredJobs,
 }
 
@@ -91,6 +93,7 @@ impl<D: Disk> SteppedMember<D> {
             settles_at: raft_thread.next_tick,
             raft_thread,
             flusher,
+            log_jobs: None,
             _jobs,
         }
     }
@@ -112,6 +115,12 @@ impl<D: Disk> SteppedMember<D> {
         }
     }
 
+    /// Limits the next turn of the log thread to the appends that are queued now. Later ones need another turn, as they
+    /// would during a real write.
+    pub fn begin_log_write(&mut self) {
+        self.log_jobs = Some(self.raft_thread.log.queued_jobs());
+    }
+
     /// Runs one iteration of a thread's loop.
     pub fn run_once(&mut self, thread: Thread) -> Result<(), Error> {
         match thread {
@@ -120,7 +129,9 @@ impl<D: Disk> SteppedMember<D> {
                 self.state.raft.inbox.take(&mut events);
                 self.raft_thread.handle_events(&mut events)?;
             }
-            Thread::Log => self.raft_thread.log.run_once()?,
+            Thread::Log => {
+                self.raft_thread.log.run_once(self.log_jobs.take().unwrap_or(usize::MAX))?
+            }
             Thread::Apply => self.raft_thread.apply.drain()?.apply.sweep_if_due()?,
             Thread::Flusher => {
                 _ = self.flusher.write_next_step(Some(self.state.lifecycle.started))?
@@ -171,6 +182,11 @@ impl<D: Disk> SteppedMember<D> {
     /// Index of the last entry that is applied.
     pub fn applied(&self) -> u64 {
         self.state.raft.status.applied.load(std::sync::atomic::Ordering::Acquire)
+    }
+
+    /// Index of the last entry or snapshot in the WAL. A turn that writes an entry also syncs it.
+    pub fn logged(&self) -> u64 {
+        self.raft_thread.log.last_index()
     }
 
     /// Returns whether the member has installed a snapshot and must restart.

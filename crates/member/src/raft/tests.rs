@@ -67,7 +67,7 @@ fn call(
 /// Writes the queued appends and returns the resulting event, without delivering it to the raft thread.
 fn persisted(raft_thread: &RaftThread<SimDisk>) -> Event {
     let mut events = Vec::new();
-    raft_thread.log.run_once().expect("a working disk");
+    raft_thread.log.run_once(usize::MAX).expect("a working disk");
     raft_thread.member.raft.inbox.take(&mut events);
     events
         .into_iter()
@@ -382,7 +382,7 @@ fn held_proposals_wait_until_the_last_file_of_the_log_has_space() {
     let now = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddLearnerNode, 9);
     raft_thread.advance(now).expect("a working disk");
-    raft_thread.log.run_once().expect("a working disk");
+    raft_thread.log.run_once(usize::MAX).expect("a working disk");
     raft_thread.log.set_space(0, 1);
     put(&mut raft_thread);
     put(&mut raft_thread);
@@ -410,7 +410,7 @@ fn with_others_a_full_disk_is_reported_while_the_log_has_space_for_their_entries
         let put = pb::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
         propose(&mut raft_thread, RequestKind::Put, &put);
         raft_thread.advance(now).expect("a working disk");
-        raft_thread.log.run_once().expect("a working disk");
+        raft_thread.log.run_once(usize::MAX).expect("a working disk");
         if raft_thread.member.store.disk.log_is_full() {
             break;
         }

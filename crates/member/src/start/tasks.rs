@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use etched_wal::disk::Disk;
 use tokio::sync::watch;
-use tokio::task::{JoinSet, LocalSet};
+use tokio::task::JoinSet;
 
 use crate::cluster::proposer::Proposer;
 use crate::cluster::publish;
@@ -16,17 +16,6 @@ use crate::state::member::MemberState;
 use crate::store::auto_compaction;
 use crate::store::flush::defragment;
 use crate::store::upkeep;
-
-/// Like [`start`], for tasks that may run for as long as `local` exists.
-pub fn spawn<D: Disk>(
-    local: &LocalSet,
-    state: &Arc<MemberState>,
-    disk: D,
-    stop: &watch::Receiver<bool>,
-) {
-    let _inside = local.enter();
-    start(state, disk, stop).detach_all();
-}
 
 /// Starts the background tasks on this network thread. They run until `stop` becomes true, or until the returned set is
 /// shut down.

@@ -43,6 +43,10 @@ pub(crate) const MEMBERSHIP: &[&str] = &[
     "built the database from a received snapshot",
 ];
 
+/// The rare branches that the clients of the API reach.
+pub(crate) const CLIENTS: &[&str] =
+    &["resubmitting proposals", "found conflict at index", "restarting the member from it"];
+
 /// The rare branches that operators reach.
 pub(crate) const OPERATORS: &[&str] = &[
     "repaired this member with the database of another member",

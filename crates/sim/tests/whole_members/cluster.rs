@@ -8,6 +8,7 @@ use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
 use etched_member::raft::interface::event::Event;
 use etched_proto::etcdserverpb as pb;
+use etched_sim::network::Packet;
 use etched_watch::Budget;
 use tokio::runtime::Runtime;
 
@@ -22,6 +23,8 @@ use crate::{branches, repair, requests};
 const HOSTS_MAX: usize = 6;
 /// How many steps a removed member may keep running after another member learns of the removal.
 const LIVES_ON: u64 = 40;
+/// Old messages reach a new process for this many steps, plus a round trip.
+const OLD_MESSAGE_STEPS: u64 = 12;
 const WATCHES_MAX: usize = 6;
 /// The delay of a disk that hangs until it is repaired.
 pub(crate) const HANGS: Duration = Duration::from_hours(1);
@@ -29,7 +32,7 @@ pub(crate) const HANGS: Duration = Duration::from_hours(1);
 /// The machines and the clients.
 pub(crate) struct Cluster<'r> {
     pub(crate) hosts: Vec<Host>,
-    watches: Vec<Watch>,
+    pub(crate) watches: Vec<Watch>,
     /// HTTP requests and responses in flight, each with its arrival step.
     calls: Vec<(u64, Call)>,
     founders: u64,
@@ -235,7 +238,11 @@ impl<'r> Cluster<'r> {
             }
             Kind::DiskFault => disk_fault(host, &mut rng, world),
             Kind::RepairDisks => host.repair_disks(),
-            Kind::Start => self.start_one(),
+            Kind::Start => {
+                if let Some(at) = self.start_one().filter(|_| rng.chance(30)) {
+                    self.repeat_old_messages(at, &mut rng);
+                }
+            }
             Kind::Sleep => {
                 host.sleeps_until = step + rng.below_u64(120);
                 world.checks().outcome.pauses += 1;
@@ -287,11 +294,25 @@ impl<'r> Cluster<'r> {
         }
     }
 
-    pub(crate) fn start_one(&mut self) {
+    /// Starts a machine that is down, and returns its index.
+    pub(crate) fn start_one(&mut self) -> Option<usize> {
         let step = self.world.step;
-        let is_down = |host: &&mut Host| host.up.is_none() && host.leaves_at > step;
-        if let Some(host) = self.hosts.iter_mut().find(is_down) {
-            host.start(&mut self.world);
+        let at = self.hosts.iter().position(|host| host.up.is_none() && host.leaves_at > step)?;
+        self.hosts[at].start(&mut self.world);
+        Some(at)
+    }
+
+    /// Lets a new process receive messages that were meant for its predecessor, while a client waits for a read.
+    fn repeat_old_messages(&mut self, at: usize, rng: &mut Rng) {
+        let Self { hosts, world, .. } = self;
+        hosts[at].up.iter().for_each(|up| up.read(world));
+        let steps = OLD_MESSAGE_STEPS + 2 * world.distance;
+        for message in hosts[at].last_received.values() {
+            for step in (1..=steps).filter(|_| rng.chance(25)) {
+                world
+                    .network
+                    .defer(Packet { message: message.clone(), state: None }, world.step + step);
+            }
         }
     }
 
@@ -303,6 +324,13 @@ impl<'r> Cluster<'r> {
         }
         let place = place.min(self.watches.len() - 1);
         self.connect(place, at, rng.pick(&[200, 1000, 1 << 20]));
+        self.watches[place].skipped_turns = rng.pick(&[0, 0, 0, 10, 30]);
+        // The watchers of one member share encoded events and rounds of catching up.
+        if rng.chance(20) {
+            for other in (0..self.watches.len()).filter(|other| *other != place) {
+                self.connect(other, at, rng.pick(&[200, 1 << 20]));
+            }
+        }
     }
 
     fn connect(&mut self, place: usize, at: usize, outbox_bytes: usize) {
@@ -314,6 +342,10 @@ impl<'r> Cluster<'r> {
 
     fn receive_events(&mut self, rng: &mut Rng) {
         for watch in &mut self.watches {
+            if watch.skipped_turns > 0 {
+                watch.skipped_turns -= 1;
+                continue;
+            }
             if rng.chance(20) {
                 watch.ask_progress(rng.chance(50));
             }

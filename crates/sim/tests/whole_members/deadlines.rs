@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use etched_apply::raft_request::RequestKind;
 use etched_authentication::NoCredentials;
-use etched_consensus::DISK_STALL_MAX;
+use etched_consensus::{
+    APPEND_LATE, DISK_STALL_MAX, OFFERED_ROUNDS, RESIGN_COOLDOWN_ROUNDS, ROUND_MIN, WINDOW_ROUNDS,
+};
 use etched_fuzz::Rng;
 use etched_member::leases::stream::Renewals;
 use etched_member::state::member::MemberState;
@@ -31,12 +33,6 @@ use crate::host::{Delays, Running};
 use crate::world::{Observer, STARVED_STEPS, World};
 use crate::{branches, full_volume};
 
-/// Private constants of `etched-consensus`. A test compares them with its source.
-const APPEND_LATE: Duration = Duration::from_secs(1);
-const ROUND_MIN: Duration = Duration::from_secs(1);
-const WINDOW_ROUNDS: u32 = 5;
-const OFFERED_ROUNDS: u32 = 2;
-const RESIGN_COOLDOWN_ROUNDS: u32 = 60;
 /// The shortest election timeout, in round trips, for which the manual gives the duration of a failover.
 const ROUND_TRIPS_MIN: u32 = 5;
 
@@ -60,6 +56,8 @@ const MEMORY_BYTES: usize = 4000;
 pub(crate) enum Fault {
     None,
     SlowLeaderLog,
+    /// Each WAL write takes longer than [`APPEND_LATE`], so the leader hands over.
+    VerySlowLeaderLog,
     SlowLeaderStore,
     HangingLeaderLog,
     /// Only writes to the database file hang.
@@ -72,7 +70,7 @@ pub(crate) enum Fault {
     FollowerReturns,
 }
 
-const FAULTS: [Fault; 10] = [
+const FAULTS: [Fault; 11] = [
     Fault::None,
     Fault::SlowLeaderLog,
     Fault::SlowLeaderStore,
@@ -83,6 +81,7 @@ const FAULTS: [Fault; 10] = [
     Fault::LeaderLosesLargeMessages,
     Fault::HangingFollower,
     Fault::FollowerReturns,
+    Fault::VerySlowLeaderLog,
 ];
 
 /// The time limits that client requests must meet.
@@ -183,7 +182,8 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     let up = |id: u64| cluster.hosts[id as usize - 1].up.as_ref().expect("all members run");
     let watches: Vec<Stream> = all.iter().map(|id| watch(up(*id))).collect();
     // A slow leader must still renew the leases of its own clients, so the client may run on the leader too.
-    let is_slow = matches!(fault, Fault::SlowLeaderLog | Fault::SlowLeaderStore);
+    let is_slow =
+        matches!(fault, Fault::SlowLeaderLog | Fault::VerySlowLeaderLog | Fault::SlowLeaderStore);
     let keeper = up(rng.pick(if is_slow { &all } else { &healthy }));
     let mut clients = vec![spawn(keeper, |member| keep_alive(member, bounds.clone()))];
     for id in &healthy {
@@ -205,9 +205,11 @@ pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
 }
 
 fn bounds(world: &World, fault: Fault, ttl: Duration) -> Bounds {
-    let request = request_time(world);
+    // When such a leader hands over depends on the load, so any request may have to wait for that.
+    let hands_over_late = fault == Fault::VerySlowLeaderLog;
+    let request = request_time(world) + handover_time(world) * u32::from(hands_over_late);
     let from = world.now() + outage(world, fault);
-    let until = (from + 8 * request).max(world.now() + ttl + KEPT_TTL);
+    let until = (from + 8 * request_time(world)).max(world.now() + ttl + KEPT_TTL);
     Bounds { fault, request, ttl, from, until, observer: world.observer.clone() }
 }
 
@@ -216,14 +218,19 @@ fn request_time(world: &World) -> Duration {
     2 * world.round_trip() + world.config.heartbeat_interval
 }
 
+/// One transfer of leadership that fails, and an election.
+fn handover_time(world: &World) -> Duration {
+    2 * world.config.election_timeout + 2 * request_time(world)
+}
+
 /// The time from the start of a fault until another member leads. Zero if the leader stays.
 fn outage(world: &World, fault: Fault) -> Duration {
     let config = &world.config;
     let request = request_time(world);
-    let handover = 2 * config.election_timeout + 2 * request;
+    let handover = handover_time(world);
     match fault {
         // Once an append is late, the leader waits for one more election timeout.
-        Fault::HangingLeaderLog => {
+        Fault::HangingLeaderLog | Fault::VerySlowLeaderLog => {
             (APPEND_LATE + config.election_timeout + request).min(DISK_STALL_MAX) + handover
         }
         Fault::HangingLeaderFlusher => DISK_STALL_MAX + handover + 4 * request,
@@ -254,7 +261,9 @@ fn begin(cluster: &mut Cluster<'_>, fault: Fault, leader: u64, follower: u64) {
             cluster.world.narrow.push(cluster.hosts[leader].id);
             cluster.put_large();
         }
-        Fault::SlowLeaderLog => delays.log = Duration::from_millis(1300),
+        // An append can wait for two writes. It is then late for less than the shortest election timeout.
+        Fault::SlowLeaderLog => delays.log = APPEND_LATE * 7 / 10,
+        Fault::VerySlowLeaderLog => delays.log = APPEND_LATE * 13 / 10,
         Fault::SlowLeaderStore => (delays.store_write, delays.store_read) = (slow, slow),
         Fault::HangingLeaderLog => delays.log = HANGS,
         Fault::HangingLeaderFlusher => delays.store_write = HANGS,
@@ -369,7 +378,9 @@ async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), Stri
     while bounds.goes_on() {
         let now = observer.now();
         if let Some((id, at)) = renewed.iter().find(|(_, at)| now > **at + ttl) {
-            if !(has_checkpoints && has_slow_disk) {
+            // The renewal waits for one write, which may follow the write of a checkpoint.
+            let is_overdue = now > bounds.from.max(*at + ttl) + 2 * bounds.request;
+            if !(has_checkpoints && has_slow_disk) || is_overdue {
                 let fault = bounds.fault;
                 return Err(format!("a client gives its lease up: {fault:?}, {id} since {at:?}"));
             }
@@ -401,21 +412,4 @@ async fn keep_alive(member: Arc<MemberState>, bounds: Bounds) -> Result<(), Stri
         }
     }
     Ok(())
-}
-
-#[test]
-fn deadlines_use_the_constants_of_the_product() {
-    let source = concat!(
-        include_str!("../../../consensus/src/node/stall.rs"),
-        include_str!("../../../consensus/src/node/fitness/mod.rs")
-    );
-    for definition in [
-        format!("APPEND_LATE: Duration = Duration::from_secs({});", APPEND_LATE.as_secs()),
-        format!("ROUND_MIN: Duration = Duration::from_secs({});", ROUND_MIN.as_secs()),
-        format!("WINDOW_ROUNDS: usize = {WINDOW_ROUNDS};"),
-        format!("OFFERED_ROUNDS: u32 = {OFFERED_ROUNDS};"),
-        format!("RESIGN_COOLDOWN_ROUNDS: u32 = {RESIGN_COOLDOWN_ROUNDS};"),
-    ] {
-        assert!(source.contains(&definition), "etched-consensus no longer has `{definition}`");
-    }
 }

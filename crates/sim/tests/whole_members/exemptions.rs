@@ -87,7 +87,7 @@ const TABLE: &[Row] = &[
     (Exemption::QuorumLostWithRemovedLeader, "RELIABILITY.md#known-gaps", 5),
     (Exemption::QuorumLostOnPurpose, "RESTORE.md#the-quorum-is-lost-for-good", 40),
     (Exemption::WritesLostByForce, "RESTORE.md#recover-the-remaining-data", 2),
-    (Exemption::RepeatedRestoreUndone, "RESTORE.md#without-the-folder", 35),
+    (Exemption::RepeatedRestoreUndone, "RESTORE.md#without-the-folder", 90),
     (Exemption::ManualReplacement, "REPAIR.md#lost-volumes", 8),
     (Exemption::WipedMemberServesAlone, "REPAIR.md#limits-of-detection", 5),
     (Exemption::WipedMembersFormCluster, "REPAIR.md#undetected-volume-loss", 25),
@@ -156,9 +156,10 @@ impl Exemption {
         COUNTS.with_borrow_mut(|counts| *counts.entry(self.name()).or_default() += 1);
     }
 
-    /// Returns how often this thread has used the exemption since the last [`take`].
-    pub(crate) fn uses(self) -> u64 {
-        COUNTS.with_borrow(|counts| counts.get(&self.name()).copied().unwrap_or_default())
+    /// Records that this seed has set up the situation in which the exemption can apply. The maximum rate then refers to
+    /// such seeds instead of all seeds.
+    pub(crate) fn count_opportunity(self) {
+        COUNTS.with_borrow_mut(|counts| counts.insert(self.opportunity_name(), 1));
     }
 
     /// Records one use if `applies` is true, and returns that value.
@@ -171,6 +172,10 @@ impl Exemption {
 
     fn name(self) -> String {
         format!("{self:?}")
+    }
+
+    fn opportunity_name(self) -> String {
+        format!("opportunities for {self:?}")
     }
 }
 
@@ -190,7 +195,8 @@ impl Usage {
     /// Adds the counters of one seed. Names that are not exemptions are ignored.
     pub(crate) fn add(&mut self, counts: &Counts) {
         self.seeds += 1;
-        for name in TABLE.iter().map(|row| row.0.name()).filter(|name| counts.contains_key(name)) {
+        let names = TABLE.iter().flat_map(|row| [row.0.name(), row.0.opportunity_name()]);
+        for name in names.filter(|name| counts.contains_key(name)) {
             *self.users.entry(name).or_default() += 1;
         }
     }
@@ -198,10 +204,9 @@ impl Usage {
     /// Returns a line for each exemption that was used.
     pub(crate) fn summary(&self) -> String {
         let line = |((exemption, _, percent_max), users): (Row, u64)| {
-            let percent = 100.0 * users as f64 / self.seeds as f64;
-            format!(
-                "  exemption {exemption:?}: {percent:.1} % of seeds (at most {percent_max} %)\n"
-            )
+            let seeds = self.seeds_for(exemption);
+            let percent = 100.0 * users as f64 / seeds as f64;
+            format!("  {exemption:?}: {percent:.1} % of {seeds} seeds (at most {percent_max} %)\n")
         };
         self.used().map(line).collect()
     }
@@ -210,12 +215,16 @@ impl Usage {
     /// Panics if an exemption exceeds its maximum rate.
     pub(crate) fn check(&self) {
         for ((exemption, manual, percent_max), users) in self.used() {
+            let seeds = self.seeds_for(exemption);
             assert!(
-                users <= self.seeds * percent_max / 100 + TOLERATED_SEEDS,
-                "{users} of {} seeds need {exemption:?} (docs/{manual}), but at most {percent_max} % may",
-                self.seeds
+                users <= seeds * percent_max / 100 + TOLERATED_SEEDS,
+                "{users} of {seeds} seeds need {exemption:?} (docs/{manual}), but at most {percent_max} % may"
             );
         }
+    }
+
+    fn seeds_for(&self, exemption: Exemption) -> u64 {
+        self.users.get(&exemption.opportunity_name()).copied().unwrap_or(self.seeds)
     }
 
     fn used(&self) -> impl Iterator<Item = (Row, u64)> {
@@ -249,7 +258,6 @@ fn a_run_fails_only_if_too_many_seeds_use_an_exemption() {
             if seed < users {
                 exemption.count();
                 exemption.count();
-                assert_eq!(exemption.uses(), 2);
             }
             usage.add(&take());
         }

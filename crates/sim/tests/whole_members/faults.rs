@@ -99,6 +99,7 @@ fn a_leader_that_was_paused_answers_no_read_from_its_old_state() {
 #[test]
 fn a_leader_with_a_slow_log_keeps_the_leases() {
     survives(LOOPBACK, Fault::SlowLeaderLog);
+    survives(LOOPBACK, Fault::VerySlowLeaderLog);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! so their results are delayed. Every other thread waits after a turn in which it used a disk.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::future::Future as _;
 use std::path::Path;
 use std::pin::Pin;
@@ -27,7 +28,8 @@ use etched_member::raft::stepped::{SteppedMember, Thread};
 use etched_member::start::bootstrap::Environment;
 use etched_member::start::bootstrap::initial_cluster::InitialCluster;
 use etched_member::testing;
-use etched_sim::network::Packet;
+use etched_proto::raftpb::{Message, MessageType};
+use etched_sim::network::{Packet, may_be_duplicated};
 use etched_sim::{Loss, SimDisk};
 use etched_wal::disk::Disk as _;
 use tokio::sync::watch;
@@ -72,7 +74,9 @@ pub(crate) fn member_id(url: &str) -> u64 {
 
 /// Returns whether a full disk caused this error. Startup passes on only the text of its errors.
 fn is_no_space(error: &Failed) -> bool {
-    error.to_string().contains(&std::io::Error::from_raw_os_error(libc::ENOSPC).to_string())
+    let of_wal = std::io::Error::from_raw_os_error(libc::ENOSPC).to_string();
+    let of_database = etched_storage::Error::NoSpace { file: Default::default(), usable: true };
+    [of_wal, of_database.to_string()].iter().any(|text| error.to_string().contains(text))
 }
 
 /// The time that a machine's disks need to complete the I/O of one turn.
@@ -101,6 +105,8 @@ pub(crate) struct Host {
     pub(crate) left_unnoticed: bool,
     /// The step of the machine's last crash, if it is still refusing connections.
     pub(crate) refuses_from: u64,
+    /// The last message of each type that the machine has received, if the network may duplicate it.
+    pub(crate) last_received: BTreeMap<MessageType, Message>,
 }
 
 /// A running member.
@@ -158,6 +164,7 @@ impl Host {
             leaves_at: u64::MAX,
             left_unnoticed: false,
             refuses_from: NEVER,
+            last_received: BTreeMap::new(),
         }
     }
 
@@ -274,6 +281,8 @@ impl Host {
                 Err(error) if is_no_space(&error) => return Exemption::NoSpaceForSnapshot.count(),
                 Err(error) => return self.failed("it does not take a snapshot", &error, world),
             }
+        } else if may_be_duplicated(&message) {
+            self.last_received.insert(message.r#type(), message.clone());
         }
         peers::receive(member, message).expect("few messages wait");
     }
@@ -348,6 +357,9 @@ impl Running {
         let waits = &mut self.waits[number];
         if waits.is_none() && before_turn.is_some() && self.member.has_work(thread) {
             *waits = before_turn.map(|wait| (wait, now));
+            if thread == Thread::Log {
+                self.member.begin_log_write();
+            }
         }
         if waits.is_some_and(|(wait, since)| now < since + wait(delays)) {
             return Ok(false);

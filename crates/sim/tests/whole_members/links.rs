@@ -126,6 +126,7 @@ impl Running {
         if matches!(message.r#type(), MessageType::MsgApp | MessageType::MsgHeartbeat) {
             world.checks().acts_as_leader(message.from(), self.life, message.term());
         }
+        self.check_acknowledgement(&message);
         if world.is_narrow(message.from(), to) && message.encoded_len() > NARROW_BYTES {
             return;
         }
@@ -136,6 +137,21 @@ impl Running {
             if rng.chance(30) {
                 self.member.state.raft.send(Event::Unreachable(to));
             }
+        }
+    }
+
+    /// Checks that the WAL has what a follower acknowledges. Otherwise only a rare power cut would show a false promise.
+    fn check_acknowledgement(&self, message: &Message) {
+        let member = &self.member;
+        // A later leader may have replaced the entries since the message was queued.
+        let is_current = message.term() == member.node().term();
+        if message.r#type() == MessageType::MsgAppResp && !message.reject() && is_current {
+            assert!(
+                message.index() <= member.logged().max(member.applied()),
+                "an entry is acknowledged before it is on disk: member {}, index {}",
+                message.from(),
+                message.index()
+            );
         }
     }
 

@@ -28,7 +28,6 @@ mod full_volume;
 mod host;
 mod http1;
 mod links;
-mod operator;
 mod pipe;
 mod plan;
 mod profile;

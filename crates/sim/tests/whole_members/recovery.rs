@@ -110,6 +110,8 @@ impl Cluster<'_> {
         let id = survivor.member.state.member_id;
         let applied = survivor.member.applied();
         let revision = survivor.member.state.reader.current_revision();
+        let commit = survivor.member.state.raft.log_position().commit;
+        assert_eq!(applied, commit, "the survivor has not applied what it knows to be committed");
         if self.world.checks().seen > revision {
             Exemption::WritesLostByForce.count();
         }
@@ -122,8 +124,17 @@ impl Cluster<'_> {
         self.write();
         let members = self.leader().expect("it has answered").member.state.members();
         if members.len() > 1 {
-            // The manual warns that the last writes can be lost. A member stores its commit index when it is idle.
-            self.run_for(8 * self.world.config.heartbeat_interval);
+            // The manual warns that the last entries can be lost, including those for an expired lease. A member stores
+            // its commit index when it is idle.
+            let idle = 8 * self.world.config.heartbeat_interval;
+            let mut last = (self.world.checks().outcome.entries, self.world.now());
+            self.eventually("the cluster does not come to rest", |cluster| {
+                let entries = cluster.world.checks().outcome.entries;
+                if entries != last.0 {
+                    last = (entries, cluster.world.now());
+                }
+                cluster.world.now() >= last.1 + idle
+            });
         }
         self.force_new_cluster(members[rng.below(members.len())].id, rng.next_u64());
     }

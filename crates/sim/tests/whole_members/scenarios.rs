@@ -13,12 +13,13 @@ use etched_proto::etcdserverpb as pb;
 use crate::clients::{has_ended, spawn};
 use crate::cluster::{Cluster, HANGS, has_left};
 use crate::deadlines::{Fault, serve};
-use crate::exemptions::Exemption;
+use crate::exemptions;
 use crate::faults::{LOOPBACK, ROUND_TRIP_150_MS, ROUND_TRIP_600_MS, run, run_with, term};
 use crate::plan::{Action, Kind};
 use crate::profile::add_learner;
 use crate::recovery::Recovery;
 use crate::requests;
+use crate::watches::Watch;
 
 /// The seeds with which `Host::crash` kills only the process, and loses all unsynced data.
 const KILL: u64 = 0;
@@ -63,7 +64,7 @@ fn a_forced_cluster_continues_after_the_removed_leader_of_two_takes_the_quorum()
         assert_eq!(cluster.recover(), Recovery::QuorumLost);
         assert!(cluster.hosts[at].up.is_none(), "a removed member starts");
         cluster.force_most_advanced();
-        assert_eq!(Exemption::WritesLostByForce.uses(), 0);
+        assert_eq!(exemptions::take().get("WritesLostByForce"), None);
         assert_eq!(cluster.leader().unwrap().member.state.reader.current_revision(), 3);
     };
     run_with(2, ROUND_TRIP_150_MS, 1, |_| (), test);
@@ -89,6 +90,22 @@ fn a_watch_resumes_if_enabling_authentication_closes_its_stream_with_queued_even
         cluster.check_watches();
         let outcome = cluster.world.checks().outcome;
         assert!(outcome.closed > 0 && outcome.events > 0, "{outcome:?}");
+    });
+}
+
+#[test]
+fn a_watch_from_the_compact_revision_gets_a_deletion_at_that_revision() {
+    run(1, LOOPBACK, 1, |cluster, _| {
+        cluster.write();
+        let delete_range = Some(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() });
+        cluster.propose_as_root(pb::InternalRaftRequest { delete_range, ..Default::default() });
+        let revision = 3;
+        let compaction = Some(pb::CompactionRequest { revision, physical: false });
+        cluster.propose_as_root(pb::InternalRaftRequest { compaction, ..Default::default() });
+        cluster.eventually("no compaction", |cluster| cluster.world.checks().compacted == revision);
+        cluster.watches.push(Watch::from_revision("k".into(), revision));
+        cluster.check_watches();
+        assert_eq!(cluster.world.checks().outcome.events, 1);
     });
 }
 

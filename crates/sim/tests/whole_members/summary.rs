@@ -5,11 +5,13 @@ use std::fmt::Write as _;
 use std::time::Instant;
 
 use crate::branches::{self, LONG_RUN_SEEDS};
-use crate::exemptions::{self, Usage};
+use crate::exemptions::{self, Counts, Usage};
 use crate::seeds;
 
 /// The totals of the seeds that have passed.
 pub(crate) struct Summary {
+    name: &'static str,
+    began: Instant,
     seeds: u64,
     usage: Usage,
     /// How many seeds have reached each rare branch.
@@ -19,47 +21,58 @@ pub(crate) struct Summary {
 /// Runs the [selected](seeds::selected) seeds, and passes their results to `collect`. Returns the number of seeds.
 ///
 /// # Panics
-/// Panics if a seed fails, an exemption is too common, or a long run misses one of the `rare` branches.
+/// Panics if a seed fails, or as [`Summary::finish`] does.
 pub(crate) fn simulate<T: Send>(
-    name: &str,
+    name: &'static str,
     fixed_seeds: u64,
     rare: &[&'static str],
     run: impl Fn(u64) -> T + Sync,
     mut collect: impl FnMut(T),
 ) -> u64 {
-    let began = Instant::now();
-    let mut summary = Summary::new(rare);
-    let run = |seed| {
-        let result = run(seed);
-        let reached: Vec<&str> =
-            rare.iter().copied().filter(|it| branches::is_reached(it)).collect();
-        (result, exemptions::take(), reached)
-    };
-    seeds::run_in_parallel(seeds::selected(fixed_seeds, &[]), run, |(result, counts, reached)| {
-        summary.add(&counts, &reached);
+    let mut summary = Summary::new(name, rare);
+    let run = |seed| (run(seed), take(rare));
+    seeds::run_in_parallel(seeds::selected(fixed_seeds, &[]), run, |(result, counts)| {
+        summary.add(&counts);
         collect(result);
     });
-    print!("{name}: {} seeds in {:.1?}\n{}", summary.seeds, began.elapsed(), summary.text());
-    summary.check();
+    summary.finish();
     summary.seeds
 }
 
+/// Returns the exemptions that this thread's seed has used, and those of the `rare` branches that it has reached.
+pub(crate) fn take(rare: &[&str]) -> Counts {
+    let reached = rare.iter().filter(|branch| branches::is_reached(branch));
+    reached.map(|branch| (branch.to_string(), 1)).chain(exemptions::take()).collect()
+}
+
 impl Summary {
-    fn new(rare: &[&'static str]) -> Self {
+    pub(crate) fn new(name: &'static str, rare: &[&'static str]) -> Self {
         let branches = rare.iter().map(|branch| (*branch, 0)).collect();
-        Self { seeds: 0, usage: Usage::default(), branches }
+        Self { name, began: Instant::now(), seeds: 0, usage: Usage::default(), branches }
     }
 
-    fn add(&mut self, exemptions: &exemptions::Counts, reached: &[&'static str]) {
+    /// Adds the counters of one seed.
+    pub(crate) fn add(&mut self, counts: &Counts) {
         self.seeds += 1;
-        self.usage.add(exemptions);
-        for branch in reached {
-            *self.branches.entry(branch).or_default() += 1;
+        self.usage.add(counts);
+        for (branch, seeds) in &mut self.branches {
+            *seeds += u64::from(counts.contains_key(*branch));
         }
     }
 
+    /// Prints the summary.
+    ///
+    /// # Panics
+    /// Panics if an exemption is too common, or if a long run has missed a rare branch.
+    pub(crate) fn finish(&self) {
+        print!("{}", self.text());
+        self.check();
+    }
+
     fn text(&self) -> String {
-        let mut text = self.usage.summary();
+        let Self { name, seeds, .. } = self;
+        let time = self.began.elapsed();
+        let mut text = format!("{name}: {seeds} seeds in {time:.1?}\n{}", self.usage.summary());
         if let Some((rarest, seeds)) = self.branches.iter().min_by_key(|(_, seeds)| **seeds) {
             let all = self.branches.len();
             let reached = self.branches.values().filter(|seeds| **seeds > 0).count();
@@ -78,13 +91,13 @@ impl Summary {
 
 #[test]
 fn only_a_long_run_fails_if_it_misses_a_branch() {
-    let passes = |seeds: u64, reached_by_first: &[&'static str]| {
-        let mut summary = Summary::new(&["common", "rare"]);
-        summary.add(&exemptions::Counts::new(), reached_by_first);
-        (1..seeds).for_each(|_| summary.add(&exemptions::Counts::new(), &["common"]));
+    let passes = |seeds: u64, reached_by_first: &str| {
+        let mut summary = Summary::new("test", &["common", "rare"]);
+        summary.add(&Counts::from([(reached_by_first.to_owned(), 1)]));
+        (1..seeds).for_each(|_| summary.add(&Counts::from([("common".to_owned(), 1)])));
         std::panic::catch_unwind(|| summary.check()).is_ok()
     };
-    assert!(passes(LONG_RUN_SEEDS - 1, &[]));
-    assert!(passes(LONG_RUN_SEEDS, &["rare"]));
-    assert!(!passes(LONG_RUN_SEEDS, &[]));
+    assert!(passes(LONG_RUN_SEEDS - 1, "common"));
+    assert!(passes(LONG_RUN_SEEDS, "rare"));
+    assert!(!passes(LONG_RUN_SEEDS, "common"));
 }

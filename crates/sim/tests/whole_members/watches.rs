@@ -22,6 +22,8 @@ pub(crate) struct Watch {
     next: Option<i64>,
     /// The serving member's id, the number of times that its machine has started a member, and the watch stream.
     at: Option<(u64, u64, Stream)>,
+    /// How many turns the client skips before it reads again. Its stream fills up meanwhile.
+    pub(crate) skipped_turns: u32,
 }
 
 impl Watch {
@@ -38,7 +40,12 @@ impl Watch {
             3 => Some(checks.compacted.max(1)),
             _ => Some((current - rng.below_u64(20) as i64).max(1)),
         };
-        Self { key, end, next, at: None }
+        Self { key, end, next, at: None, skipped_turns: 0 }
+    }
+
+    /// Watches one key from a revision.
+    pub(crate) const fn from_revision(key: Bytes, revision: i64) -> Self {
+        Self { key, end: Bytes::new(), next: Some(revision), at: None, skipped_turns: 0 }
     }
 
     fn has(&self, key: &Bytes) -> bool {

@@ -18,11 +18,13 @@ use crate::message::LeadershipOffer;
 #[cfg(test)]
 mod tests;
 
-const ROUND_MIN: Duration = Duration::from_secs(1);
+/// A round lasts one election timeout, and at least this long.
+pub const ROUND_MIN: Duration = Duration::from_secs(1);
 /// A leader counts as starved of CPU if its mean tick delay reaches this value in each of [`WINDOW_ROUNDS`] rounds. A
 /// single long pause counts as one round.
 const STARVED_LATENESS: Duration = Duration::from_millis(75);
-const WINDOW_ROUNDS: usize = 5;
+/// Number of rounds over which a leader judges its own fitness.
+pub const WINDOW_ROUNDS: u32 = 5;
 /// A leader requests leadership offers after this many rounds in which its ticks were late.
 const OFFER_REQUEST_ROUNDS: usize = 3;
 /// A successor's tick delay must not exceed the leader's tick delay divided by this value, nor
@@ -31,7 +33,7 @@ const SUCCESSOR_LATENESS_DIVISOR: u32 = 10;
 const SUCCESSOR_LATENESS_MAX: Duration = Duration::from_millis(20);
 /// A leader resigns after this many rounds in which it receives prompt offers but no quorum responds to its large
 /// probes.
-const OFFERED_ROUNDS: u32 = 2;
+pub const OFFERED_ROUNDS: u32 = 2;
 /// Rounds after which an offer request, an offer or a successful probe expires.
 const STALE_ROUNDS: u32 = 2;
 /// Number of rounds to wait before probing again after a quorum has responded to a probe.
@@ -40,7 +42,7 @@ const PROBE_COOLDOWN_ROUNDS: u32 = 3;
 /// would otherwise win the election again.
 const YIELD_ROUNDS: u32 = 4;
 /// Rounds for which a member that has resigned makes no offers, and does not try to resign again in the same term.
-const RESIGN_COOLDOWN_ROUNDS: u32 = 60;
+pub const RESIGN_COOLDOWN_ROUNDS: u32 = 60;
 /// Number of rounds for which a successor keeps leading if it inherits its predecessor's problem. The cause is then the
 /// leader's workload rather than the machine.
 const INHERITED_ROUNDS: u32 = 600;
@@ -153,7 +155,7 @@ impl TickStats {
         let took = facts.now.saturating_sub(began);
         if took >= round {
             self.lateness.push_front((took / ticks).saturating_sub(heartbeat));
-            self.lateness.truncate(WINDOW_ROUNDS);
+            self.lateness.truncate(WINDOW_ROUNDS as usize);
             self.commits = [facts.commit, self.commits[0]];
             self.current = Some((facts.now, 0));
         }
@@ -244,7 +246,7 @@ impl Fitness {
         let late_rounds = self.pace.late_rounds();
         if probes_vanish || late_rounds > 0 {
             leading.last_trouble_at = now;
-        } else if !self.within(WINDOW_ROUNDS as u32, leading.last_trouble_at, now) {
+        } else if !self.within(WINDOW_ROUNDS, leading.last_trouble_at, now) {
             leading.stays_until = now;
         }
         leading.requests_offers =
@@ -265,7 +267,8 @@ impl Fitness {
                 });
             }
         }
-        let own = *self.pace.lateness.iter().min().filter(|_| late_rounds == WINDOW_ROUNDS)?;
+        let own =
+            *self.pace.lateness.iter().min().filter(|_| late_rounds == WINDOW_ROUNDS as usize)?;
         let successor = leading.best_successor(|follower, offer| {
             self.within(STALE_ROUNDS, offer.requested_at, now)
                 && offer.lateness <= SUCCESSOR_LATENESS_MAX.min(own / SUCCESSOR_LATENESS_DIVISOR)

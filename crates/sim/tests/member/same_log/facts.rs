@@ -52,7 +52,7 @@ fn check_snapshot(member: &MemberState, is_swept: bool) {
     let [by_file, by_index] = [0, usize::MAX].map(|memory_max| {
         let mut last = Vec::new();
         let written = snapshot::write_with_index(&view, &member.reader, memory_max, |part| {
-            last = part.bytes;
+            last = part.bytes.to_vec();
             Ok(())
         });
         (written.expect("a whole file"), last)

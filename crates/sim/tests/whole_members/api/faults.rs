@@ -134,6 +134,8 @@ async fn run(world: &Rc<World>, fault: Fault, machine: &Machine, time: Duration,
 }
 
 fn freeze(world: &World, machine: &Machine, until: Instant) {
+    let campaigns = machine.api().is_some_and(|api| api.member.leader().is_none());
+    world.count("members frozen without a leader", usize::from(campaigns));
     machine.frozen_until.update(|frozen_until| frozen_until.max(until));
     // A member notices only a pause of more than half an election timeout.
     if until - Instant::now() < world.settings.config.election_timeout {
@@ -163,7 +165,7 @@ async fn crash_soon(machine: &Machine, until: Instant, rng: &mut Rng) {
     if machine.api().is_some() {
         machine.down_until.set(until);
         machine.crash_loss.set(if rng.chance(50) { Loss::Process } else { power_loss(rng) });
-        machine.disk.crash_after(rng.below_u64(30));
+        machine.disk().crash_after(rng.below_u64(30));
         sleep(until - Instant::now()).await;
         machine.disarm_crash();
     }

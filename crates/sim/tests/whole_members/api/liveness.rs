@@ -10,23 +10,18 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use etched_consensus::DISK_STALL_MAX;
+use etched_member::state::config::Config;
 use tokio::time::Instant;
 
 use super::plan::Fault;
 
-/// After this time without a fault, a cluster must work. It covers an election, a snapshot, and a request timeout.
-const RECOVERY: Duration = Duration::from_secs(8);
 /// Once all members serve again, their clients and peers have reconnected after this time.
 const RECONNECTION: Duration = Duration::from_secs(1);
 /// A single member only has to start, and its clients to reconnect.
 const RECOVERY_ALONE: Duration = Duration::from_secs(2);
-/// The other members have replaced a lost leader after this time, even if the first election has failed.
-const FAILOVER: Duration = Duration::from_secs(5);
-/// A split vote delays a leader by at most this time: two election timeouts, and then a new election. Raft relies on chance
-/// to avoid split votes, so about one failover in a thousand has three in a row.
-const SPLIT_VOTE: Duration = Duration::from_secs(3);
-/// After this time, a faulty member redirects clients, and the proxy avoids it.
-pub(super) const STEERING: Duration = Duration::from_secs(5);
+/// After this time, a faulty member redirects clients, and the proxy avoids it. A hanging disk takes longest to notice.
+pub(super) const STEERING: Duration = DISK_STALL_MAX;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Disturbance {
@@ -42,6 +37,13 @@ pub(super) struct Disturbance {
 
 pub(super) struct Liveness {
     size: usize,
+    /// After this time without a fault, a cluster must work. It covers an election and a request timeout.
+    recovery: Duration,
+    /// The other members have replaced a lost leader after this time, even if the first election has failed.
+    failover: Duration,
+    /// A split vote delays a leader by at most this time: two election timeouts, and then a new election. Raft relies on
+    /// chance to avoid split votes, so about one failover in a thousand has three in a row.
+    split_vote: Duration,
     all: RefCell<Vec<Disturbance>>,
     /// The first candidate of each term.
     candidates: RefCell<BTreeMap<u64, usize>>,
@@ -54,9 +56,13 @@ pub(super) struct Liveness {
 }
 
 impl Liveness {
-    pub(super) fn new(size: usize) -> Self {
+    pub(super) fn new(size: usize, config: &Config) -> Self {
+        let split_vote = 3 * config.election_timeout;
         Self {
             size,
+            recovery: config.election_timeout + config.request_timeout(),
+            failover: 2 * config.election_timeout + split_vote,
+            split_vote,
             all: RefCell::default(),
             candidates: RefCell::default(),
             split_votes: RefCell::default(),
@@ -98,7 +104,7 @@ impl Liveness {
 
     /// Whether a split vote may have left the cluster without a leader at some point since `time`.
     pub(super) fn has_split_vote_since(&self, time: Instant) -> bool {
-        self.split_votes.borrow().values().any(|at| time < *at + SPLIT_VOTE)
+        self.split_votes.borrow().values().any(|at| time < *at + self.split_vote)
     }
 
     /// Records a fault while `effect` runs.
@@ -112,7 +118,7 @@ impl Liveness {
 
     /// The faults that may have had an effect since `time`.
     pub(super) fn since(&self, time: Instant) -> Vec<Disturbance> {
-        let recovery = if self.size == 1 { RECOVERY_ALONE } else { RECOVERY };
+        let recovery = if self.size == 1 { RECOVERY_ALONE } else { self.recovery };
         let all = self.all.borrow();
         all.iter().filter(|it| it.ended.is_none_or(|end| time < end + recovery)).copied().collect()
     }
@@ -156,7 +162,7 @@ impl Liveness {
         let faults = self.since(time);
         let Some(victim) = faults.first().and_then(|first| first.machine) else { return false };
         let has_disk_fault = faults.iter().any(Disturbance::is_of_disk);
-        let delay = if has_disk_fault { RECOVERY } else { FAILOVER };
+        let delay = if has_disk_fault { self.recovery } else { self.failover };
         // When one of several faults ends, the victim may become the leader while another one continues.
         // The victim may also resume a campaign that an earlier fault caused, and so depose the leader.
         let overlaps = |it: &Disturbance| self.since(it.began).len() > 1;

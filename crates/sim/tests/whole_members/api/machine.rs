@@ -8,11 +8,12 @@ use std::time::Duration;
 use etched_api::state::Api;
 use etched_cluster::initial::InitialMember;
 use etched_member::raft::stepped::Thread;
+use etched_member::state::config::Config;
 use etched_sim::{Loss, SimDisk};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::operator::site::initial;
+use super::plan::Settings;
 use crate::pipe::Port;
 
 pub(super) const FIRST_CLIENT_PORT: usize = 101;
@@ -25,7 +26,7 @@ pub(super) struct Slowness {
     pub(super) until: Instant,
 }
 
-/// How far the replacement of a machine's member has come.
+/// Whether a machine runs a process, and for which reasons that process may exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
     Member,
@@ -35,22 +36,35 @@ pub(super) enum Standing {
     Removed,
     /// A start may fail, because it needs the other members.
     Joining,
+    /// An operator's procedure decides the flags and the volume, so the process may refuse them.
+    Operated,
+}
+
+/// The name and the peer URL of the member on a machine.
+pub(super) fn initial(number: usize) -> InitialMember {
+    InitialMember {
+        name: format!("m{number}"),
+        peer_urls: vec![format!("http://127.0.0.1:{}", number + 1)],
+    }
 }
 
 pub(super) struct Machine {
     pub(super) number: usize,
     pub(super) peer_url: String,
-    pub(super) disk: SimDisk,
+    /// The flags of the next process.
+    pub(super) config: RefCell<Config>,
+    /// It is exchanged only while no process exists.
+    pub(super) volume: RefCell<SimDisk>,
     pub(super) client_url: String,
     pub(super) port: Rc<Port>,
     /// The services of the running member.
     pub(super) api: RefCell<Option<Arc<Api>>>,
     pub(super) is_running: Cell<bool>,
     pub(super) standing: Cell<Standing>,
-    /// The value of `--initial-cluster` after a replacement, and empty before one.
-    pub(super) joins: RefCell<Vec<InitialMember>>,
     /// The number of processes that have exited. A restart on a snapshot stays in the same process.
     pub(super) exits: Cell<u64>,
+    /// The number of restarts on a snapshot.
+    pub(super) snapshots: Cell<u64>,
     /// Set to true to request a graceful stop.
     pub(super) stop: watch::Sender<bool>,
     pub(super) killed: Notify,
@@ -60,6 +74,8 @@ pub(super) struct Machine {
     pub(super) slowness: Cell<Option<Slowness>>,
     /// What the machine loses if its disk crashes.
     pub(super) crash_loss: Cell<Loss>,
+    /// When the latest process has begun to accept clients.
+    pub(super) opened_at: Cell<Option<Instant>>,
     /// When this process has last begun to stop its member to install a snapshot.
     pub(super) snapshot_received_at: Cell<Option<Instant>>,
     /// When this process has last restarted its member to install a snapshot.
@@ -69,28 +85,45 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(super) fn new(number: usize) -> Self {
+    pub(super) fn new(number: usize, settings: &Settings) -> Self {
+        let client_url = format!("http://127.0.0.1:{}", FIRST_CLIENT_PORT + number);
+        let config = Config {
+            name: initial(number).name,
+            advertise_peer_urls: initial(number).peer_urls,
+            advertise_client_urls: vec![client_url.clone()],
+            initial_cluster: (0..settings.size).map(initial).collect(),
+            ..settings.config.clone()
+        };
+        // An operator starts each machine by hand.
+        let standing =
+            if settings.operator.is_some() { Standing::Removed } else { Standing::Member };
         Self {
             number,
             peer_url: initial(number).peer_urls.remove(0),
-            disk: SimDisk::new(),
-            client_url: format!("http://127.0.0.1:{}", FIRST_CLIENT_PORT + number),
+            config: RefCell::new(config),
+            volume: RefCell::default(),
+            client_url,
             port: Rc::default(),
             api: RefCell::default(),
             is_running: Cell::new(false),
-            standing: Cell::new(Standing::Member),
-            joins: RefCell::default(),
+            standing: Cell::new(standing),
             exits: Cell::new(0),
+            snapshots: Cell::new(0),
             stop: watch::Sender::new(false),
             killed: Notify::new(),
             down_until: Cell::new(Instant::now()),
             frozen_until: Cell::new(Instant::now()),
             slowness: Cell::new(None),
             crash_loss: Cell::new(Loss::Process),
+            opened_at: Cell::new(None),
             snapshot_received_at: Cell::new(None),
             snapshot_at: Cell::new(None),
             renewals_ended_at: Cell::new(None),
         }
+    }
+
+    pub(super) fn disk(&self) -> SimDisk {
+        self.volume.borrow().clone()
     }
 
     pub(super) fn api(&self) -> Option<Arc<Api>> {
@@ -106,7 +139,7 @@ impl Machine {
         if !self.is_running.replace(false) {
             return;
         }
-        self.disk.restart(loss);
+        self.disk().restart(loss);
         self.killed.notify_one();
         if !matches!(loss, Loss::Process) {
             let downtime = self.down_until.get() - Instant::now();
@@ -116,6 +149,6 @@ impl Machine {
 
     /// Cancels a crash of the disk that has not happened yet.
     pub(super) fn disarm_crash(&self) {
-        self.disk.crash_after(u64::MAX / 2);
+        self.disk().crash_after(u64::MAX / 2);
     }
 }

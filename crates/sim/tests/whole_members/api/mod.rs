@@ -5,6 +5,8 @@
 //! seed ──> plan ──> workloads ──> client ──pipe──> server: connection, handlers, member ──Wires──> other members
 //!            └────> faults            └── each response and error is checked against ──> history <── model <── log
 //! ```
+//! In a second profile, an [`operator`] restores, replaces and rolls back the same servers.
+//!
 //! Each run has its own process, for the reason given in [`entropy`]. `ETCHED_SIM_LOG=1` prints every call and fault of
 //! a run.
 
@@ -16,20 +18,22 @@ mod history;
 mod liveness;
 mod machine;
 mod model;
+mod network;
+mod operator;
 mod plan;
 mod proxy;
 mod scenarios;
 mod script;
 mod server;
+mod startup;
 mod workloads;
 mod world;
 
-use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::exemptions::Usage;
-use crate::{seeds, shrink};
+use crate::summary::{self, Summary};
+use crate::{branches, seeds, shrink};
 use plan::Plan;
 
 /// Every test run uses the seeds from 1 to this number.
@@ -73,8 +77,8 @@ const BUG_SEEDS: [u64; 34] = [
     922_099_237,
     940_702_022,
 ];
-/// The test that a child process runs.
-const TEST: &str = "api::simulated_clients_get_what_is_promised";
+/// A scenario must reach its situation with one of the seeds from 1 to this number.
+const SCENARIO_SEEDS_MAX: u64 = 20;
 /// Tells a child process which actions of its seed to run, as a JSON list of their numbers.
 const ACTIONS: &str = "ETCHED_SIM_ACTIONS";
 /// Names a scenario, which replaces the actions of the seed.
@@ -87,11 +91,48 @@ const SHRINK_RUNS_MAX: usize = 150;
 const REAL_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Event counts by name. The entry `trace` holds a checksum of the whole run.
-type Outcome = BTreeMap<String, u64>;
+type Outcome = crate::exemptions::Counts;
+
+/// One kind of run.
+struct Profile {
+    name: &'static str,
+    /// The test that runs this profile, also in a child process.
+    test: &'static str,
+    fixed_seeds: u64,
+    bug_seeds: &'static [u64],
+    plan: fn(u64) -> Plan,
+    /// Returns the name of each scenario, and the counter that shows its situation.
+    scenarios: fn() -> Vec<(&'static str, &'static str)>,
+    plan_of_scenario: fn(&str, u64) -> Plan,
+    branches: &'static [&'static str],
+}
+
+const CLIENTS: Profile = Profile {
+    name: "clients",
+    test: "api::simulated_clients_get_what_is_promised",
+    fixed_seeds: FIXED_SEEDS,
+    bug_seeds: &BUG_SEEDS,
+    plan: |seed| if BUG_SEEDS.contains(&seed) { Plan::new(seed) } else { Plan::new(seed).widen() },
+    scenarios: scenarios::all,
+    plan_of_scenario: scenarios::plan,
+    branches: branches::CLIENTS,
+};
+
+const OPERATORS: Profile = Profile {
+    name: "operators",
+    test: "api::simulated_operators_lose_nothing",
+    fixed_seeds: operator::FIXED_SEEDS,
+    bug_seeds: &[],
+    plan: operator::plan,
+    scenarios: operator::scenarios::all,
+    plan_of_scenario: operator::scenarios::plan,
+    branches: branches::OPERATORS,
+};
 
 /// A seed, and the name of the scenario that it runs, if any.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 struct Case<'a> {
+    profile: &'static Profile,
     seed: u64,
     scenario: Option<&'a str>,
 }
@@ -99,9 +140,8 @@ struct Case<'a> {
 impl Case<'_> {
     fn plan(self) -> Plan {
         match self.scenario {
-            Some(name) => scenarios::plan(name, self.seed),
-            None if BUG_SEEDS.contains(&self.seed) => Plan::new(self.seed),
-            None => Plan::new(self.seed).widen(),
+            Some(name) => (self.profile.plan_of_scenario)(name, self.seed),
+            None => (self.profile.plan)(self.seed),
         }
     }
 }
@@ -109,7 +149,7 @@ impl Case<'_> {
 /// Runs the given actions of a case in a new process. Returns the failure message if a check fails.
 fn attempt(case: Case<'_>, actions: &[usize]) -> Result<Outcome, String> {
     let mut child = Command::new(std::env::current_exe().expect("this program"));
-    child.args(["--exact", TEST, "--nocapture"]).stdin(Stdio::null());
+    child.args(["--exact", case.profile.test, "--nocapture"]).stdin(Stdio::null());
     child.env("ETCHED_SEED", case.seed.to_string()).env(ACTIONS, format!("{actions:?}"));
     child.envs(case.scenario.map(|name| (SCENARIO, name)));
     let ended = child.output().expect("a process");
@@ -158,36 +198,56 @@ fn run_here(case: Case<'_>, actions: &[usize]) {
     plan.actions = actions.iter().map(|at| plan.actions[*at]).collect();
     let (sender, outcome) = std::sync::mpsc::channel();
     let thread = std::thread::Builder::new().stack_size(64 << 20);
-    thread.spawn(move || sender.send(script::run(plan))).expect("a thread");
+    let rare = case.profile.branches;
+    let run = move || script::run(plan).into_iter().chain(summary::take(rare)).collect::<Outcome>();
+    thread.spawn(move || sender.send(run())).expect("a thread");
     let outcome = outcome.recv_timeout(REAL_TIME_MAX).expect("a run ends");
     println!("{OUTCOME}{}", serde_json::to_string(&outcome).expect("numbers"));
 }
 
-#[test]
-fn simulated_clients_get_what_is_promised() {
+/// Returns the outcome of the first run that reaches the situation of a scenario.
+fn run_until_reached(profile: &'static Profile, name: &str, counter: &str) -> Outcome {
+    let case = |seed| Case { profile, seed, scenario: Some(name) };
+    let mut outcomes = (1..=SCENARIO_SEEDS_MAX).map(case).map(run);
+    let reached = outcomes.find(|outcome| outcome.get(counter) > Some(&0));
+    reached.unwrap_or_else(|| panic!("the scenario {name} never has any {counter}"))
+}
+
+/// Runs the selected seeds, and returns the sums of their counters. A child process runs one seed, and returns `None`.
+fn simulate(profile: &'static Profile) -> Option<Outcome> {
     let scenario = std::env::var(SCENARIO).ok();
-    let case = |seed| Case { seed, scenario: scenario.as_deref() };
+    let case = |seed| Case { profile, seed, scenario: scenario.as_deref() };
     if let Ok(actions) = std::env::var(ACTIONS) {
         let actions: Vec<usize> = serde_json::from_str(&actions).expect("a list of numbers");
-        return run_here(case(crate::number("ETCHED_SEED").expect("a seed")), &actions);
+        run_here(case(crate::number("ETCHED_SEED").expect("a seed")), &actions);
+        return None;
     }
-    let began = Instant::now();
     let mut all = Outcome::new();
-    let mut usage = Usage::default();
+    let mut summary = Summary::new(profile.name, profile.branches);
     let mut add = |outcome: Outcome| {
-        usage.add(&outcome);
+        summary.add(&outcome);
         for (name, count) in outcome.into_iter().filter(|(name, _)| name != "trace") {
             *all.entry(name).or_default() += count;
         }
     };
-    let seeds = seeds::selected(FIXED_SEEDS, &BUG_SEEDS);
+    let seeds = seeds::selected(profile.fixed_seeds, profile.bug_seeds);
     seeds::run_in_parallel(seeds, |seed| run(case(seed)), &mut add);
     if seeds::are_fixed() {
-        let run_scenario = |number| scenarios::run_until_reached(number as usize, run);
-        seeds::run_in_parallel(0..scenarios::COUNT as u64, run_scenario, add);
+        let scenarios = (profile.scenarios)();
+        let run_scenario = |number: u64| {
+            let (name, counter) = scenarios[number as usize];
+            run_until_reached(profile, name, counter)
+        };
+        seeds::run_in_parallel(0..scenarios.len() as u64, run_scenario, add);
     }
-    print!("{}{}", summary(&all, began.elapsed()), usage.summary());
-    usage.check();
+    summary.finish();
+    Some(all)
+}
+
+#[test]
+fn simulated_clients_get_what_is_promised() {
+    let Some(all) = simulate(&CLIENTS) else { return };
+    print!("{}", counters(&all));
     // A split vote excuses a late leader, so a fault that makes them common must fail here.
     let count = |name| all.get(name).copied().unwrap_or_default();
     assert!(count("split votes") <= 8 + count("elections") / 8, "too many split votes: {all:?}");
@@ -196,8 +256,13 @@ fn simulated_clients_get_what_is_promised() {
     }
 }
 
+#[test]
+fn simulated_operators_lose_nothing() {
+    simulate(&OPERATORS);
+}
+
 /// Returns the main counters, one subject on each line.
-fn summary(all: &Outcome, time: Duration) -> String {
+fn counters(all: &Outcome) -> String {
     const LINES: [&[&str]; 7] = [
         &["calls", "JSON calls", "proxied calls", "calls without a deadline"],
         &["reads", "writes", "generated requests", "races"],
@@ -210,7 +275,7 @@ fn summary(all: &Outcome, time: Duration) -> String {
     let counter = |name: &&str| format!("{} {name}", all.get(*name).copied().unwrap_or_default());
     let line =
         |names: &[&str]| format!("  {}\n", Vec::from_iter(names.iter().map(counter)).join(", "));
-    format!("API: {} in {time:.1?}\n{}", counter(&"seeds"), LINES.map(line).concat())
+    LINES.map(line).concat()
 }
 
 fn check_enough_happens(all: &Outcome) {
@@ -241,8 +306,10 @@ fn check_enough_happens(all: &Outcome) {
 #[cfg(target_os = "linux")]
 #[test]
 fn one_seed_gives_one_run_of_the_whole_server() {
-    for seed in seeds::selected(1, &[]) {
-        let case = Case { seed, scenario: None };
-        assert_eq!(run(case), run(case), "ETCHED_SEED={seed}");
+    for profile in [&CLIENTS, &OPERATORS] {
+        for seed in seeds::selected(1, &[]) {
+            let case = Case { profile, seed, scenario: None };
+            assert_eq!(run(case), run(case), "{}: ETCHED_SEED={seed}", profile.name);
+        }
     }
 }

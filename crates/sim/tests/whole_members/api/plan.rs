@@ -11,6 +11,7 @@ use etched_member::state::config::{Config, Feature};
 use etched_member::state::gate::Gate;
 use etched_system::Budgets;
 
+use super::operator::{self, Procedure};
 use super::workloads::generated::Subject;
 
 /// Actions begin within this time, and clients stop starting new work at its end.
@@ -85,6 +86,8 @@ pub(super) enum Kind {
     Fault(Fault),
     /// A fault of a scenario, with its machine and its duration.
     FaultAt(Fault, usize, Duration),
+    /// Begins when the previous procedure has ended.
+    Procedure(Procedure),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -137,6 +140,8 @@ pub(super) struct Settings {
     /// Compactions spare the revisions of this last period.
     pub(super) retention: Duration,
     pub(super) proxy: Option<ProxySettings>,
+    /// If set, the actions are an operator's procedures.
+    pub(super) operator: Option<operator::Habits>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -148,6 +153,14 @@ pub(super) struct ProxySettings {
     pub(super) latency: Duration,
     pub(super) sync_interval: Duration,
     pub(super) ordering: bool,
+}
+
+impl Settings {
+    pub(super) fn set_gate(&mut self, gate: Gate, is_enabled: bool) {
+        let feature = Feature::of(gate, is_enabled);
+        self.config.features.retain(|other| other.name != feature.name);
+        self.config.features.push(feature);
+    }
 }
 
 pub(super) struct Plan {
@@ -275,6 +288,7 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
         },
         has_bursts: focus == Focus::Watches && rng.chance(25),
         proxy,
+        operator: None,
     }
 }
 

@@ -6,32 +6,34 @@
 use std::time::Duration;
 
 use etched_fuzz::Rng;
-use etched_member::state::config::Feature;
 use etched_member::state::gate::Gate;
 use etched_system::Budgets;
 
 use super::plan::{Action, Auth, FAR, Fault, Kind, Plan, Workload};
 use super::workloads::generated::Subject;
-use super::{Case, Outcome};
 
-/// A scenario must reach its situation with one of the seeds from 1 to this number.
-const SEEDS_MAX: u64 = 20;
 /// The machine that faults hit, and that most clients use first.
 const VICTIM: usize = 1;
 
 /// The name, the counter that must rise, and the function that writes the plan.
 type Scenario = (&'static str, &'static str, fn(&mut Script));
 
-const SCENARIOS: [Scenario; 7] = [
+const SCENARIOS: [Scenario; 9] = [
     ("contention", "races", contention),
-    ("distant-locks", "wins", distant_locks),
-    ("short-watch-queues", "compacted watches", short_watch_queues),
-    ("repeated-hangs", "calls owed during a fault", repeated_hangs),
+    ("distant-locks", "calls overtaken by a change of rights", distant_locks),
+    ("short-watch-queues", "ShortWatchQueue", short_watch_queues),
+    ("repeated-hangs", "logins during a repeated hang", repeated_hangs),
     ("isolated-sessions", "sessions at an isolated member", isolated_sessions),
-    ("thawed-candidate", "calls owed during a fault", thawed_candidate),
-    ("restart-before-promotion", "replaced members", restart_before_promotion),
+    ("thawed-candidate", "members frozen without a leader", thawed_candidate),
+    ("restart-before-promotion", "PromotionWithLostToken", restart_before_promotion),
+    ("all-stop-at-once", "failed transfers", all_stop_at_once),
+    ("calls-after-snapshot", "calls before a leader is known", calls_after_snapshot),
 ];
-pub(super) const COUNT: usize = SCENARIOS.len();
+
+/// Returns the name of each scenario, and the counter that must rise.
+pub(super) fn all() -> Vec<(&'static str, &'static str)> {
+    SCENARIOS.iter().map(|(name, counter, _)| (*name, *counter)).collect()
+}
 
 /// Generated requests and races, with users and without faults.
 fn contention(script: &mut Script) {
@@ -63,11 +65,12 @@ fn short_watch_queues(script: &mut Script) {
 
 /// A member applies entries between two hangs, so it redirects nobody, and each hang can delay a login.
 fn repeated_hangs(script: &mut Script) {
-    script.gate(Gate::RedirectClients, false);
+    script.plan.settings.set_gate(Gate::RedirectClients, false);
     script.clients(0, 3, Workload::Lease);
     script.fault(3, Fault::HangApply, 7);
     script.clients(3, 3, Workload::Lease);
     script.fault(11, Fault::HangApply, 7);
+    script.clients(12, 2, Workload::Lease);
 }
 
 /// Clients with passwords renew leases and log in at a member without a quorum, whose peer requests get no response.
@@ -83,10 +86,32 @@ fn thawed_candidate(script: &mut Script) {
     script.fault(6, Fault::Freeze, 12);
 }
 
-/// The members forget the administrator's token while a new member joins.
+/// A member forgets the administrator's token while a new member joins, and then becomes the leader.
 fn restart_before_promotion(script: &mut Script) {
     script.fault(6, Fault::Replace, 1);
-    script.add(8, Kind::FaultAt(Fault::Kill, 0, Duration::from_secs(1)));
+    script.add(7, Kind::FaultAt(Fault::Stop, 0, Duration::from_secs(1)));
+    script.add(10, Kind::FaultAt(Fault::MoveLeader, 0, Duration::from_secs(1)));
+}
+
+/// The leader stops together with the member that it asks to take over.
+fn all_stop_at_once(script: &mut Script) {
+    script.clients(0, 1, Workload::Pulse);
+    for at in [3, 13] {
+        script.fault(at, Fault::StopAll, 5);
+    }
+}
+
+/// Clients keep calling a member that returns from a partition and needs a snapshot.
+fn calls_after_snapshot(script: &mut Script) {
+    let settings = &mut script.plan.settings;
+    settings.auth = Auth::Off;
+    settings.config.snapshot_catch_up_entries = 2;
+    settings.set_gate(Gate::KeepLogForAbsentMembers, false);
+    settings.set_gate(Gate::RedirectClients, false);
+    script.clients(0, 1, Workload::Pulse);
+    script.clients(0, 12, Workload::QuietWatch);
+    script.fault(3, Fault::Isolate, 12);
+    script.clients(12, 4, Workload::Keys);
 }
 
 /// A plan that is being written. Times are in seconds.
@@ -109,13 +134,6 @@ impl Script {
         self.plan.settings.faults.push(fault);
         self.add(at, Kind::FaultAt(fault, VICTIM, Duration::from_secs(time)));
     }
-
-    fn gate(&mut self, gate: Gate, is_enabled: bool) {
-        let feature = Feature::of(gate, is_enabled);
-        let features = &mut self.plan.settings.config.features;
-        features.retain(|other| other.name != feature.name);
-        features.push(feature);
-    }
 }
 
 /// Returns the plan of a scenario. It has three members with authentication, unless the scenario changes that.
@@ -133,12 +151,4 @@ pub(super) fn plan(name: &str, seed: u64) -> Plan {
     let mut script = Script { plan: Plan { settings, actions: Vec::new() }, rng: Rng::new(seed) };
     write(&mut script);
     script.plan
-}
-
-/// Returns the outcome of the first run that reaches the situation of a scenario.
-pub(super) fn run_until_reached(number: usize, run: impl Fn(Case<'_>) -> Outcome) -> Outcome {
-    let (name, counter, _) = SCENARIOS[number];
-    let mut outcomes = (1..=SEEDS_MAX).map(|seed| run(Case { seed, scenario: Some(name) }));
-    let reached = outcomes.find(|outcome| outcome.get(counter) > Some(&0));
-    reached.unwrap_or_else(|| panic!("the scenario {name} never has any {counter}"))
 }

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::liveness::Disturbance;
 use super::plan::{Action, Fault, Kind, LENGTH, Plan};
 use super::world::{Task, World};
-use super::{Outcome, faults, proxy, server, workloads};
+use super::{Outcome, faults, operator, proxy, server, workloads};
+use crate::branches;
 use crate::cluster::with_clock;
 use crate::exemptions::Exemption;
 
@@ -22,42 +23,46 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub(super) fn run(Plan { settings, actions }: Plan) -> Outcome {
     blocking::simulate(settings.pool_delay);
     let script = async {
-        let mut rng = Rng::new(!settings.seed);
         let world = World::new(settings);
         world.count("seeds", 1);
         for number in 0..world.machines.len() {
             spawn_local(server::live(Rc::clone(&world), number));
         }
-        until(|| unpublished(&world), "a new cluster does not start").await;
-        let proxy = Task::spawn(proxy::live(Rc::clone(&world)));
-        workloads::admin::add_users(&world, &mut rng).await;
-        play(&world, &actions).await;
-        until(|| live_leases(&world), "a lease does not expire").await;
-        // The proxy may keep only its connections.
-        let busy =
-            || busy_resources(&world).into_iter().filter(|it| !it.starts_with("connections"));
-        until(|| busy().collect(), "a budget or queue does not drain").await;
-        drop(proxy);
-        until(|| busy_resources(&world), "a connection stays open").await;
-        let began = Instant::now();
-        let fault = Fault::PowerCut;
-        let power_cut = Disturbance {
-            fault,
-            machine: None,
-            hits_leader: true,
-            began,
-            until: began,
-            ended: None,
-        };
-        world.liveness.during(power_cut, restart_all(&world)).await;
-        workloads::keys::read_everywhere(&world, &mut rng).await;
-        let (won, split) = world.liveness.elections();
-        world.count("elections", won);
-        world.count("split votes", split);
-        Exemption::SplitVote.covers(split > 0);
+        if world.has_model() {
+            serve_clients(&world, &actions).await;
+        } else {
+            operator::play(&world, &actions).await;
+            until(|| busy_resources(&world), "a budget or queue does not drain").await;
+        }
         world.outcome()
     };
-    with_clock(|runtime| LocalSet::new().block_on(runtime, script))
+    with_clock(|runtime| LocalSet::new().block_on(runtime, Box::pin(script)))
+}
+
+async fn serve_clients(world: &Rc<World>, actions: &[Action]) {
+    let mut rng = Rng::new(!world.settings.seed);
+    until(|| unpublished(world), "a new cluster does not start").await;
+    let proxy = Task::spawn(proxy::live(Rc::clone(world)));
+    workloads::admin::add_users(world, &mut rng).await;
+    play(world, actions).await;
+    until(|| live_leases(world), "a lease does not expire").await;
+    // The proxy may keep only its connections.
+    let busy = || busy_resources(world).into_iter().filter(|it| !it.starts_with("connections"));
+    until(|| busy().collect(), "a budget or queue does not drain").await;
+    drop(proxy);
+    until(|| busy_resources(world), "a connection stays open").await;
+    let began = Instant::now();
+    let fault = Fault::PowerCut;
+    let power_cut =
+        Disturbance { fault, machine: None, hits_leader: true, began, until: began, ended: None };
+    world.liveness.during(power_cut, restart_all(world)).await;
+    workloads::keys::read_everywhere(world, &mut rng).await;
+    let (won, split) = world.liveness.elections();
+    world.count("elections", won);
+    world.count("split votes", split);
+    world
+        .count("failed transfers", usize::from(branches::is_reached("leadership transfer failed")));
+    Exemption::SplitVote.covers(split > 0);
 }
 
 async fn play(world: &Rc<World>, actions: &[Action]) {
@@ -75,6 +80,7 @@ async fn play(world: &Rc<World>, actions: &[Action]) {
                 Kind::FaultAt(fault, machine, time) => {
                     faults::inject_at(&world, fault, &world.machines[machine], time, rng).await;
                 }
+                Kind::Procedure(_) => unreachable!("procedures need an operator"),
             }
         });
         tasks.push((action, task));

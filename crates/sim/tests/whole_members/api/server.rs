@@ -1,8 +1,7 @@
 //! The server on one machine. This replaces `etched-server`, with pipes instead of sockets and scheduled turns instead
 //! of threads.
 //!
-//! Startup uses the same code as the operator simulation. One `LocalSet` serves all clients and peers, and is not
-//! polled while the machine is frozen.
+//! One `LocalSet` serves all clients and peers, and is not polled while the machine is frozen.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -19,14 +18,13 @@ use etched_api::kept_state::KeptState;
 use etched_api::serving::{attach_runs, end_service, open_when_ready};
 use etched_api::state::Frontend;
 use etched_api::v3rpc::ReadPool;
-use etched_cluster::initial::ClusterState;
 use etched_datadir::error::StartError;
-use etched_member::lifecycle::{StopReason, Transition};
+use etched_member::lifecycle::{Cause, StopReason, Transition};
 use etched_member::peers::links::client::PeerClient;
 use etched_member::peers::links::received_snapshots::ReceivedSnapshots;
 use etched_member::raft::interface::event::Event;
 use etched_member::raft::stepped::Thread;
-use etched_member::repair::standby::{Start, StartContext};
+use etched_member::repair::standby::{StandbyHost as _, Start, StartContext};
 use etched_member::start::supervisor::{Exit, Host, StopMode, Supervisor};
 use etched_member::start::{tasks, visibility};
 use etched_member::state::config::Config;
@@ -39,12 +37,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::client::Place;
 use super::machine::{Machine, Standing};
+use super::network::{Listener, Peer, Streams};
 use super::plan::Fault;
+use super::startup::Process;
 use super::world::World;
 use crate::host::{Failed, Member, THREADS};
-use crate::operator::network::{Listener, Peer, Streams};
-use crate::operator::process::Process;
-use crate::operator::site::initial;
 use crate::pipe::Port;
 
 /// The longest time between two turns of a member's threads.
@@ -55,6 +52,8 @@ const TURNS_MAX: usize = 100_000;
 const RESTART_MILLIS: [u64; 3] = [0, 20, 300];
 /// After a snapshot, all calls have left the previous run within this time, unless a client is slow to read.
 const RELEASE: Duration = Duration::from_secs(15);
+/// The init system waits this long before it restarts a process that has refused its flags or its volume.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Runs the processes of a machine, one after the other.
 pub(super) async fn live(world: Rc<World>, number: usize) {
@@ -74,21 +73,12 @@ pub(super) async fn live(world: Rc<World>, number: usize) {
         machine.renewals_ended_at.take();
         let server = Server::new(&world, number);
         let config = server.process.config.clone();
-        let supervisor = Supervisor::new(&server, machine.disk.clone(), config, None, false);
+        machine.config.borrow_mut().force_new_cluster = false;
+        let supervisor = Supervisor::new(&server, machine.disk(), config, None, false);
         tokio::select! {
             biased;
             () = machine.killed.notified() => {}
-            exit = Box::pin(supervisor.run()) => match exit {
-                Exit::Stopped => {}
-                Exit::NotStarted(_) if *machine.stop.borrow() => {}
-                Exit::NotStarted(error) if machine.standing.get() != Standing::Member => {
-                    world.log(format_args!("m{number} does not start: {error}"));
-                }
-                Exit::Removed if machine.standing.get() == Standing::Leaving => {}
-                Exit::NotStarted(error) => panic!("a member does not start: m{number}: {error}"),
-                Exit::Failed(_, failure) => panic!("a member fails: m{number}: {failure}"),
-                Exit::Removed => panic!("a member believes that it was removed: m{number}"),
-            },
+            exit = Box::pin(supervisor.run()) => check_exit(&world, machine, exit),
         }
         world.log(format_args!("m{number} has exited"));
         machine.is_running.set(false);
@@ -98,6 +88,35 @@ pub(super) async fn live(world: Rc<World>, number: usize) {
         machine.port.close();
         server.process.close();
         sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn check_exit(world: &World, machine: &Machine, exit: Exit<Run>) {
+    let number = machine.number;
+    let standing = machine.standing.get();
+    // The operator may already have switched the machine off.
+    let is_operated = !world.has_model();
+    let reason = match exit {
+        Exit::Stopped => return,
+        Exit::NotStarted(_) if *machine.stop.borrow() => return,
+        Exit::NotStarted(error) => {
+            assert_ne!(standing, Standing::Member, "a member does not start: m{number}: {error}");
+            error.to_string()
+        }
+        Exit::Removed => {
+            let is_expected = is_operated || standing == Standing::Leaving;
+            assert!(is_expected, "a member believes that it was removed: m{number}");
+            "it was removed".to_owned()
+        }
+        Exit::Failed(_, failure) => {
+            let is_expected = is_operated && failure.cause != Cause::Other;
+            assert!(is_expected, "a member fails: m{number}: {failure}");
+            failure.to_string()
+        }
+    };
+    world.log(format_args!("m{number} gives up: {reason:.150}"));
+    if standing == Standing::Operated {
+        machine.down_until.set(Instant::now() + REFUSAL_PAUSE);
     }
 }
 
@@ -150,9 +169,9 @@ impl Host for Server {
     async fn prepare(
         &self,
         start: &mut Start<'_, SimDisk>,
-        config: &Config,
+        _: &Config,
     ) -> Result<StartContext, StartError> {
-        self.process.prepare(start, config).await
+        self.process.prepare(start).await
     }
 
     async fn open(
@@ -165,10 +184,10 @@ impl Host for Server {
         if kept.is_some() {
             self.serve_while_restarting().await;
         }
-        let is_restart = etched_wal::exists(&self.machine().disk, &config.paths().wal)?;
+        let is_restart = etched_wal::exists(&self.process.disk, &config.paths().wal)?;
         self.machine().port.open();
         let watches = kept.as_ref().map(KeptState::watches);
-        let (member, streams) = self.process.open_with(config, received, context, watches).await?;
+        let (member, streams) = self.process.open(config, received, context, watches).await?;
         member.state.auth.passwords.hash_inline();
         let frontend = match kept {
             Some(kept) => kept.restore(&member.state),
@@ -193,16 +212,13 @@ impl Host for Server {
         self.world.log(format_args!("m{} runs", self.number));
         machine.api.replace(Some(frontend.latest()));
         let network = Rc::clone(&self.network.borrow());
-        let port = Rc::new(Port::default());
-        port.open();
-        let peer = Peer::new(Arc::clone(&state), machine.disk.clone(), run.streams.clone());
-        let peer = Rc::new(Peer { port: Some(Rc::clone(&port)), ..peer });
+        let peer = Rc::new(Peer::new(Arc::clone(&state), machine.disk(), run.streams.clone()));
         self.world.wires.listen(&machine.peer_url, Listener::Member(Rc::clone(&peer)));
         let is_restart = run.is_restart;
         let serving = network.local.run_until(async {
-            let mut tasks = tasks::start(&state, machine.disk.clone(), &network.stop.subscribe());
+            let mut tasks = tasks::start(&state, machine.disk(), &network.stop.subscribe());
             tokio::select! {
-                () = accept_peers(&frontend, &port) => {}
+                () = accept_peers(&frontend, &peer.port) => {}
                 () = self.serve_clients(&frontend, is_restart, &network.stop) => {}
             }
             tasks.shutdown().await;
@@ -215,15 +231,21 @@ impl Host for Server {
 
     fn stop(&self, run: Run, mode: StopMode) {
         let Run { frontend, state, member, .. } = run;
-        assert_ne!(mode, StopMode::Abort, "a member gives up: {:?}", state.lifecycle.failure());
-        if let Some(member) = member {
-            member.stop().expect("a working disk");
+        if mode == StopMode::Abort {
+            let failure = state.lifecycle.failure();
+            assert!(!self.world.has_model(), "a member gives up: {failure:?}");
+            drop(member);
+        } else if let Some(member) = member {
+            let stopped = member.stop();
+            assert!(stopped.is_ok() || state.store.damage().is_some(), "{stopped:?}");
         }
         if mode != StopMode::Restart {
+            self.machine().port.close();
             self.network.take();
             return self.process.close();
         }
         self.world.count("snapshots", 1);
+        self.machine().snapshots.update(|count| count + 1);
         self.was_published.set(state.lifecycle.is_published());
         state.hub.pause();
         self.kept.set(Some(KeptState::take(frontend)));
@@ -236,15 +258,16 @@ impl Host for Server {
     }
 
     async fn pause(&self, time: Duration) {
-        self.process.pause(time).await;
+        sleep(time).await;
     }
 
-    fn release_margin(&self, config: &Config) -> bool {
-        self.process.release_margin(config)
+    /// The simulated volume has no reserved space to release.
+    fn release_margin(&self, _: &Config) -> bool {
+        false
     }
 
     fn is_cancelled(&self) -> bool {
-        self.process.is_cancelled()
+        self.process.should_stop()
     }
 }
 
@@ -252,25 +275,15 @@ impl Server {
     fn new(world: &Rc<World>, number: usize) -> Self {
         let settings = &world.settings;
         let machine = &world.machines[number];
-        let mut process = Process {
-            config: Config {
-                name: initial(number).name,
-                advertise_peer_urls: initial(number).peer_urls,
-                advertise_client_urls: vec![machine.client_url.clone()],
-                initial_cluster: (0..settings.size).map(initial).collect(),
-                ..settings.config.clone()
-            },
+        let process = Process {
+            config: machine.config.borrow().clone(),
             budgets: settings.budgets,
-            disk: machine.disk.clone(),
+            disk: machine.disk(),
             wires: Rc::clone(&world.wires),
             client: PeerClient::new(world.wires.dialer(&machine.peer_url)),
             seed: settings.seed ^ machine.exits.get(),
             stop: machine.stop.subscribe(),
         };
-        if !machine.joins.borrow().is_empty() {
-            process.config.initial_cluster = machine.joins.borrow().clone();
-            process.config.initial_cluster_state = ClusterState::Existing;
-        }
         let world = Rc::clone(world);
         Self {
             world,
@@ -292,10 +305,10 @@ impl Server {
         let network = self.network.borrow();
         network_thread::enter::register(&network.local, 0);
         network.local.spawn_local(attach_runs(Arc::clone(&frontend), leases::pulse::run));
-        let port = Rc::clone(&self.machine().port);
         network.local.spawn_local(accept_clients(
             Arc::clone(&frontend),
-            port,
+            Rc::clone(&self.world),
+            self.number,
             network.stop.subscribe(),
         ));
         frontend
@@ -337,7 +350,7 @@ impl Server {
     }
 
     /// Serves clients until the member stops. Returns when their connections have drained, or immediately if the member
-    /// restarts on a snapshot.
+    /// has failed or restarts on a snapshot.
     async fn serve_clients(
         &self,
         frontend: &Arc<Frontend>,
@@ -364,7 +377,7 @@ impl Server {
             }
             _ = member.lifecycle.wait_for(|phase| phase.stop_reason().is_some()) => {}
         }
-        if member.lifecycle.is_restarting() {
+        if member.lifecycle.is_restarting() || member.lifecycle.failure().is_some() {
             return;
         }
         let until_stopped = async {
@@ -425,7 +438,7 @@ impl Server {
             if wake_at <= now {
                 peer.waker.replace(Some(cx.waker().clone()));
                 reads.enter();
-                if serving.as_mut().poll(cx).is_ready() && !machine.disk.has_crashed() {
+                if serving.as_mut().poll(cx).is_ready() && !self.process.disk.has_crashed() {
                     return Poll::Ready(());
                 }
                 if next_step <= now {
@@ -435,12 +448,16 @@ impl Server {
                     self.world.liveness.record_recovery(|| self.world.is_serving());
                 }
                 let due = self.run_threads(run);
-                if machine.disk.has_crashed() {
+                if self.process.disk.has_crashed() {
                     machine.kill(machine.crash_loss.get());
                     return Poll::Pending;
                 }
                 self.world.wires.carry(peer);
-                let due = due.unwrap_or_else(|error| panic!("a member fails: {error}"));
+                let due = due.unwrap_or_else(|error| {
+                    run.member = None;
+                    run.state.fail(&error);
+                    Some(now)
+                });
                 wake_at = due.map_or(next_step, |due| due.min(next_step));
             }
             turns = if wake_at <= now { turns + 1 } else { 0 };
@@ -491,7 +508,7 @@ impl Server {
         let now = Instant::now();
         let mut next = member.catch_up_once(&self.world.settings.catch_up)?.then_some(now);
         for (thread, waits_since) in THREADS.into_iter().zip(&mut run.waits_since) {
-            if member.must_restart() || self.machine().disk.has_crashed() {
+            if member.must_restart() || self.process.disk.has_crashed() {
                 break;
             }
             if !member.has_work(thread) {
@@ -506,7 +523,9 @@ impl Server {
                 let place = Place::of(&self.world, self.number);
                 let journal = member.take_journal();
                 let members = || member.state.cluster().members.values().cloned().collect();
-                self.world.history().record(place, journal, members);
+                if self.world.has_model() {
+                    self.world.history().record(place, journal, members);
+                }
                 result?;
             }
         }
@@ -528,9 +547,16 @@ impl Server {
 }
 
 /// Serves the connections of the client port, from when the member can serve them until it stops.
-async fn accept_clients(frontend: Arc<Frontend>, port: Rc<Port>, stop: watch::Receiver<bool>) {
+async fn accept_clients(
+    frontend: Arc<Frontend>,
+    world: Rc<World>,
+    number: usize,
+    stop: watch::Receiver<bool>,
+) {
+    let Machine { port, opened_at, .. } = &world.machines[number];
     let accepting = async {
         frontend.until_open().await;
+        opened_at.set(Some(Instant::now()));
         port.discard_closed();
         loop {
             let socket = port.accept().await;

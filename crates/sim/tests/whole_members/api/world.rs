@@ -17,9 +17,9 @@ use super::client::Place;
 use super::history::History;
 use super::liveness::Liveness;
 use super::machine::Machine;
+use super::network::Wires;
 use super::plan::Settings;
 use super::proxy::{PROXY, Proxy};
-use crate::operator::network::Wires;
 use crate::pipe::Port;
 use crate::sum::Sum;
 
@@ -51,8 +51,8 @@ impl World {
     pub(super) fn new(settings: Settings) -> Rc<Self> {
         Rc::new(Self {
             wires: Wires::new(settings.peer_latency),
-            machines: (0..settings.size).map(Machine::new).collect(),
-            liveness: Liveness::new(settings.size),
+            machines: (0..settings.size).map(|number| Machine::new(number, &settings)).collect(),
+            liveness: Liveness::new(settings.size, &settings.config),
             settings,
             history: RefCell::default(),
             ends_at: Cell::new(Instant::now()),
@@ -68,6 +68,11 @@ impl World {
 
     pub(super) fn history(&self) -> RefMut<'_, History> {
         self.history.borrow_mut()
+    }
+
+    /// Whether the model follows the log. An operator's restores and mistakes create several logs.
+    pub(super) fn has_model(&self) -> bool {
+        self.settings.operator.is_none()
     }
 
     pub(super) fn is_over(&self) -> bool {
@@ -113,9 +118,9 @@ impl World {
         model.current().users.is_enabled && !model.states_since(known)[0].users.is_enabled
     }
 
-    /// How often a member has exited or has installed a snapshot.
-    pub(super) fn restarts(&self) -> u64 {
-        self.machines.iter().map(|it| it.exits.get()).sum::<u64>() + self.count("snapshots", 0)
+    /// How often the member of each machine has exited or has installed a snapshot.
+    pub(super) fn restarts(&self) -> Vec<u64> {
+        self.machines.iter().map(|it| it.exits.get() + it.snapshots.get()).collect()
     }
 
     /// The client port of a machine or of the proxy.
@@ -147,7 +152,7 @@ impl World {
     }
 
     pub(super) fn outcome(&self) -> Outcome {
-        self.outcome.borrow().clone().into_iter().chain(crate::exemptions::take()).collect()
+        self.outcome.borrow().clone()
     }
 }
 

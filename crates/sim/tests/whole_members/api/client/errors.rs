@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::super::history::{GUEST, History};
+use super::super::machine::Machine;
 use super::super::model::{Caller, Command, State, UserCommand, validate};
 use super::super::plan::Fault;
 use super::super::workloads::members::INVALID_URLS;
@@ -187,6 +188,18 @@ impl Evidence<'_> {
         self.states().iter().any(is_denied)
             || model.states_since(first).iter().any(fails)
             || self.is_stream_compacted(first)
+            || matches!(command, Command::TimeToLive(_)) && self.are_listed_keys_denied(&command)
+    }
+
+    /// TimeToLive checks the rights again after it has listed the keys. Both may have changed in between.
+    fn are_listed_keys_denied(&self, command: &Command) -> bool {
+        let states = self.states();
+        let is_denied = |earlier, state| {
+            let caller = self.client.caller(self.attempt, state);
+            let result = self.history.model.authorize_earlier_keys(earlier, state, caller, command);
+            result.is_err_and(|error| self.is(error))
+        };
+        (0..states.len()).any(|at| states[at..].iter().any(|state| is_denied(&states[at], state)))
     }
 
     /// A RangeStream reads all its parts at the revision of the first one.
@@ -214,7 +227,10 @@ impl Evidence<'_> {
         } else if self.is(Error::AuthOldRevision) {
             first.revision < last.revision
         } else if self.is(Error::InvalidAuthToken) {
-            self.attempt.token.is_some_and(|token| self.is_lost(token))
+            // The proxy may have used any member, and a follower forwards the token of a promotion.
+            let is_forwarded = self.client.is_proxied() || self.attempt.is(&rpc::PROMOTE_MEMBER);
+            let machine = (!is_forwarded).then_some(self.attempt.place.machine);
+            self.attempt.token.is_some_and(|token| self.is_lost(token, machine))
         } else if self.says(OLDER_PERMISSION) {
             let Some(Command::Users(UserCommand::GrantPermission { role, permission })) =
                 self.attempt.command()
@@ -232,14 +248,16 @@ impl Evidence<'_> {
         }
     }
 
-    /// A token ends with its password. A member keeps tokens only in memory, and a snapshot has none.
-    fn is_lost(&self, token: &Token) -> bool {
+    /// A token ends with its password. A member keeps tokens only in memory, and a snapshot has none. Without a
+    /// `machine`, this asks about any member.
+    fn is_lost(&self, token: &Token, machine: Option<usize>) -> bool {
         let ends_token = |command: &Command| {
             use UserCommand::{ChangePassword, DeleteUser};
             matches!(command, Command::Users(ChangePassword(user) | DeleteUser(user)) if user == self.client.user)
         };
         let entries = self.history.model.entries_after(token.login_index);
-        token.restarts < self.client.world.restarts()
+        let restarts = self.client.world.restarts();
+        machine.map_or(token.restarts != restarts, |at| token.restarts[at] < restarts[at])
             || entries.iter().any(|entry| entry.result.is_ok() && ends_token(&entry.command))
     }
 
@@ -340,28 +358,34 @@ impl Evidence<'_> {
         let liveness = &client.world.liveness;
         let transfers =
             [Error::NotLeader, Error::BadLeaderTransferee, Error::TimeoutLeaderTransfer];
-        let is_outage = is_outage(self.status)
+        // A fault at another member justifies no outage once the failover is over.
+        let is_spared = liveness.spares(attempt.place.machine, attempt.began);
+        let is_unavailable = is_outage(self.status)
             || self.is(Error::InvalidAuthToken) && self.is_token_ahead()
-            || self.says(CANCELED) && client.half_closes
+            || self.says(CANCELED) && client.half_closes;
+        let is_outage = is_unavailable && !is_spared
             || self.says(ALL_STALE) && client.is_proxied()
             || attempt.is(&rpc::MOVE_LEADER) && transfers.into_iter().any(|error| self.is(error))
             || attempt.rpc.changes_members() && self.is(Error::NotEnoughStarted);
         let faults = liveness.since(attempt.began);
         // A member must have been connected for some time before it counts as healthy.
         if self.is(Error::Unhealthy) {
-            return faults.iter().any(|it| it.fault != Fault::KillProxy);
+            return attempt.rpc.changes_members()
+                && faults.iter().any(|it| it.fault != Fault::KillProxy);
         }
         // A leader that has restarted has forgotten the token that a follower forwards.
-        let is_token_lost = attempt.token.is_some_and(|token| self.is_lost(token));
+        let leader = client.world.machines.iter().position(Machine::is_leader);
+        let is_token_lost = leader.is_some_and(|at| at != attempt.place.machine)
+            && attempt.token.is_some_and(|token| self.is_lost(token, leader));
         let is_promotion = attempt.is(&rpc::PROMOTE_MEMBER) && self.is(Error::Timeout);
         let is_disturbed = is_outage && !client.is_undisturbed_since(attempt.began);
-        is_disturbed && !liveness.is_repaired_since(attempt.began)
-            || Exemption::PromotionWithLostToken.covers(is_promotion && is_token_lost)
+        Exemption::PromotionWithLostToken.covers(is_promotion && is_token_lost)
+            || is_disturbed && !liveness.is_repaired_since(attempt.began)
             || Exemption::ErrorWhileRecovering.covers(is_disturbed)
     }
 }
 
 /// Whether an error says that the member or the cluster cannot serve.
-pub(super) fn is_outage(status: &Status) -> bool {
+pub(in super::super) fn is_outage(status: &Status) -> bool {
     status.code() == Code::Unavailable || OUTAGES.into_iter().any(|error| is(status, error))
 }

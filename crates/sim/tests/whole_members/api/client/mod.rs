@@ -2,7 +2,7 @@
 //! deadlines or at random.
 //!
 //! The checks that apply to every call are here: a healthy cluster answers promptly, a fact justifies each error, a member
-//! keeps the tokens that it has accepted, and an invalidated token has no effect.
+//! keeps the tokens that it has accepted, and an invalidated token has no effect. They need the model.
 
 mod errors;
 mod grpc;
@@ -32,6 +32,7 @@ use super::world::{Task, World};
 use crate::exemptions::Exemption;
 use crate::pipe::Route;
 use errors::Attempt;
+pub(super) use errors::is_outage;
 use grpc::{Balancer, Channel};
 pub(super) use grpc::{REFUSED, Stream};
 use promises::DEPARTED;
@@ -92,7 +93,7 @@ struct Token {
     /// The entry of the login has at most this index.
     issue_index: u64,
     /// The value of [`World::restarts`] when the login began.
-    restarts: u64,
+    restarts: Vec<u64>,
     accepted_by: RefCell<BTreeSet<Place>>,
 }
 
@@ -282,7 +283,8 @@ impl Client {
         self.log(format_args!("{} at {machines:?} after {:?}: {end}", rpc.name, began.elapsed()));
         self.world.count("failed calls", usize::from(result.is_err()));
         let changes = self.world.count(USER_CHANGES, changes_users) - changes_before;
-        if rpc.is_prompt && self.must_be_served(rpc, began, &places, result.as_ref().err()) {
+        let has_deadline = rpc.is_prompt && self.world.has_model();
+        if has_deadline && self.must_be_served(rpc, began, &places, result.as_ref().err()) {
             self.check_prompt(rpc, began, changes, limit, result.as_ref().err());
         }
         Reply { result, places }
@@ -351,10 +353,14 @@ impl Client {
             }
             let mut stream = self.balancer.open(rpc.name, &headers).await;
             trail.places.push(stream.place);
+            self.count_call_after_snapshot(stream.place);
             stream.send(request, true);
             stream.only().await
         };
         trail.held_until = None;
+        if !self.world.has_model() {
+            return result;
+        }
         let place = *trail.places.last().expect("it was just added");
         self.world.count("proxied calls", usize::from(place.machine == PROXY));
         let request = request.encode_to_vec().into();
@@ -363,6 +369,7 @@ impl Client {
             Ok(_) => self.check_success(&attempt),
             Err(status) => self.check_failure(&attempt, status),
         }
+        self.count_rare_attempt(&attempt, result.as_ref().err());
         let needs_token = attempt.needs_current_token();
         let name = rpc.name;
         match (&result, token) {
@@ -381,6 +388,31 @@ impl Client {
             _ => {}
         }
         result
+    }
+
+    /// Counts the situations that scenarios aim for.
+    fn count_rare_attempt(&self, attempt: &Attempt<'_>, error: Option<&Status>) {
+        let world = &self.world;
+        let is_overtaken = error.is_some_and(|status| is(status, Error::AuthOldRevision));
+        world.count("calls overtaken by a change of rights", usize::from(is_overtaken));
+        if attempt.rpc.name == rpc::AUTHENTICATE.name {
+            let mut hangs = world.liveness.since(attempt.began);
+            hangs.retain(|it| it.is_of_disk() && it.machine == Some(attempt.place.machine));
+            let is_hanging = hangs.iter().any(|it| attempt.began < it.until);
+            world
+                .count("logins during a repeated hang", usize::from(hangs.len() > 1 && is_hanging));
+        }
+    }
+
+    /// Counts a call that requires a leader, at a member that has installed a snapshot and knows no leader yet.
+    fn count_call_after_snapshot(&self, place: Place) {
+        let Some(machine) = self.world.machines.get(place.machine) else { return };
+        let is_early = self.requires_leader
+            && machine.snapshot_at.get().is_some_and(|at| at.elapsed() < PROMPT)
+            && machine.api().is_some_and(|api| api.member.leader().is_none());
+        if is_early {
+            self.world.count("calls before a leader is known", 1);
+        }
     }
 
     /// Whether a call that starts now must be rejected because of its token. This is checked only for the guest,
@@ -474,6 +506,7 @@ impl Client {
         let headers = self.headers(token.as_ref().map(|token| token.text.as_str()), None);
         let mut stream = self.balancer.open(rpc.name, &headers).await;
         stream.token = token;
+        self.count_call_after_snapshot(stream.place);
         self.world.count("calls", 1);
         self.log(format_args!("opens {} at {}", rpc.name, stream.place.machine));
         stream

@@ -142,8 +142,11 @@ impl Client {
         else {
             return;
         };
+        // A starting member discards half-closed connections in its backlog, with or without a snapshot.
+        let is_discarded = self.half_closes && machine.opened_at.get() >= Some(began);
         assert!(
-            !(rpc.survives_snapshot && self.is_ended_by_snapshot(rpc, place, status)),
+            is_discarded
+                || !(rpc.survives_snapshot && self.is_ended_by_snapshot(rpc, place, status)),
             "a snapshot ends a call: {name}: {status}"
         );
         if is(status, Error::NoLeader) {

@@ -158,6 +158,18 @@ impl Model {
         authorize(command)
     }
 
+    /// Checks the rights in `state` for the keys that a lease had in an `earlier` state.
+    pub(super) fn authorize_earlier_keys(
+        &self,
+        earlier: &State,
+        state: &State,
+        caller: Caller<'_>,
+        command: &Command,
+    ) -> Result<(), Error> {
+        let keys_of = |lease| self.versions.attached(lease, earlier.revision);
+        state.users.authorize(caller, command, &keys_of)
+    }
+
     /// Returns what a permitted command does in a state.
     pub(super) fn evaluate(&self, state: &State, command: &Command) -> Result<Effect, Error> {
         let mut next = state.clone();

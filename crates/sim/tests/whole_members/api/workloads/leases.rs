@@ -149,9 +149,14 @@ impl Keeper {
             && endpoints > 1
             && *ttl >= SAFE_TTL
             && renews_since - self.granted_at < Duration::from_secs(1);
+        // A silent leader holds up the renewals at all members, but only until the failover.
+        let is_silent_endpoint = |fault: &Disturbance| {
+            let is_endpoint = fault.machine.is_some_and(|at| client.endpoints.contains(&at));
+            fault.is_silent() && (is_endpoint || client.is_proxied())
+        };
         assert!(
             !is_protected
-                || Exemption::LeaseLostInSilence.covers(faults.iter().any(Disturbance::is_silent))
+                || Exemption::LeaseLostInSilence.covers(faults.iter().any(is_silent_endpoint))
                 || Exemption::LeaseLostToLogins.covers(has_cycle || is_slowed),
             "a lease is lost although a quorum was reachable: {id:x}"
         );

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use etched_apply::error::Error;
-use etched_cluster::initial::InitialMember;
+use etched_cluster::initial::{ClusterState, InitialMember};
 use etched_fuzz::Rng;
 use etched_proto::etcdserverpb as pb;
 use etched_sim::Loss;
@@ -14,10 +14,9 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use super::super::client::{Client, ROOT, is, rpc};
-use super::super::machine::{Machine, Standing};
+use super::super::machine::{Machine, Standing, initial};
 use super::super::plan::{Fault, below};
 use super::super::world::World;
-use crate::operator::site::initial;
 
 /// The pause before a command is repeated.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -79,10 +78,10 @@ pub(in super::super) async fn replace(world: &Rc<World>, machine: &Machine, rng:
     sleep(PAUSE).await;
     let aside = format!("/removed{}", world.count("removed members", 1));
     machine
-        .disk
+        .disk()
         .rename(&world.settings.config.data_dir, Path::new(&aside))
         .expect("a data directory");
-    machine.disk.sync_dir(Path::new("/")).expect("a working disk");
+    machine.disk().sync_dir(Path::new("/")).expect("a working disk");
     while find(client, url).await.is_none() {
         add(client, url, rng.chance(60), rng).await;
         sleep(PAUSE).await;
@@ -97,7 +96,8 @@ pub(in super::super) async fn replace(world: &Rc<World>, machine: &Machine, rng:
             },
             peer_urls: member.peer_ur_ls.clone(),
         };
-        machine.joins.replace(members.iter().map(initial).collect());
+        machine.config.borrow_mut().initial_cluster = members.iter().map(initial).collect();
+        machine.config.borrow_mut().initial_cluster_state = ClusterState::Existing;
         machine.standing.set(Standing::Joining);
         let own = members
             .iter()

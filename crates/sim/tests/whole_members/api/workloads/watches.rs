@@ -383,6 +383,10 @@ impl<'a> Follower<'a> {
             return watcher.next - i64::from(self.client.is_proxied());
         };
         if !self.client.is_proxied() {
+            // As in etcd, a snapshot lacks the events that its sender has compacted.
+            if world.machines[self.stream.place.machine].snapshot_at.get() >= Some(self.opened) {
+                return watcher.next;
+            }
             // Queued responses arrive before the cancellation, so the queue never held more than the client has received.
             let is_full =
                 world.settings.budgets.limit.is_some() || self.received_bytes >= QUEUED_BYTES;

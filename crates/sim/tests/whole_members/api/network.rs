@@ -9,18 +9,12 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etched_cluster::version::ETCD_VERSION;
-use etched_member::cluster::leader::PROMOTE;
-use etched_member::cluster::member_changes;
 use etched_member::peers;
 use etched_member::peers::links::calls::{ChunkReceiver, PeerHttp, ResponseFuture};
-use etched_member::peers::links::client::CLUSTER_ID;
 use etched_member::peers::links::network::Network;
 use etched_member::peers::send_snapshot::announced_mark;
 use etched_member::raft::interface::event::Event;
-use etched_member::repair::evidence::protocol::{MARK, STATUS};
-use etched_member::repair::evidence::refusal::Refusal;
-use etched_member::repair::running::serve::{self, RepairResponse};
+use etched_member::repair::evidence::protocol::STATUS;
 use etched_member::repair::standby::StandbyEndpoints;
 use etched_member::state::clock;
 use etched_member::state::member::MemberState;
@@ -43,25 +37,27 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What listens at a peer URL.
 #[derive(Clone)]
-pub(crate) enum Listener {
+pub(super) enum Listener {
     Standby(Arc<StandbyEndpoints>),
     Member(Rc<Peer>),
 }
 
 /// A running member, from one start until the next stop.
-pub(crate) struct Peer {
-    pub(crate) state: Arc<MemberState>,
-    pub(crate) disk: SimDisk,
-    pub(crate) streams: Streams,
-    /// Set if the member runs the API, which then serves the HTTP requests of its peers.
-    pub(crate) port: Option<Rc<Port>>,
+pub(super) struct Peer {
+    pub(super) state: Arc<MemberState>,
+    pub(super) disk: SimDisk,
+    pub(super) streams: Streams,
+    /// Takes the HTTP requests of the other members.
+    pub(super) port: Port,
     /// Woken when a raft message arrives.
-    pub(crate) waker: RefCell<Option<Waker>>,
+    pub(super) waker: RefCell<Option<Waker>>,
 }
 
 impl Peer {
-    pub(crate) fn new(state: Arc<MemberState>, disk: SimDisk, streams: Streams) -> Self {
-        Self { state, disk, streams, port: None, waker: RefCell::default() }
+    pub(super) fn new(state: Arc<MemberState>, disk: SimDisk, streams: Streams) -> Self {
+        let port = Port::default();
+        port.open();
+        Self { state, disk, streams, port, waker: RefCell::default() }
     }
 
     fn url(&self) -> &str {
@@ -77,7 +73,7 @@ impl Peer {
 
 /// A member's outgoing messages, and the URL and start time of its connection to each peer.
 #[derive(Clone, Default)]
-pub(crate) struct Streams {
+pub(super) struct Streams {
     sent: Arc<Mutex<Vec<Sent>>>,
     open: Arc<Mutex<BTreeMap<u64, (String, Instant)>>>,
 }
@@ -86,7 +82,7 @@ type Sent = (Message, Option<Arc<View>>);
 
 impl Streams {
     /// The ids of the peers with an open stream.
-    pub(crate) fn connected(&self) -> BTreeSet<u64> {
+    pub(super) fn connected(&self) -> BTreeSet<u64> {
         self.open.lock().keys().copied().collect()
     }
 }
@@ -117,7 +113,7 @@ struct Call {
 
 /// Sends HTTP requests into the network.
 #[derive(Clone)]
-pub(crate) struct Dialer {
+pub(super) struct Dialer {
     from: String,
     calls: mpsc::UnboundedSender<Call>,
 }
@@ -161,10 +157,10 @@ impl PeerHttp for Dialer {
     }
 }
 
-pub(crate) struct Wires {
+pub(super) struct Wires {
     listeners: RefCell<BTreeMap<String, Listener>>,
     /// The client ports, by URL. Network partitions (`cuts`) do not affect these ports.
-    pub(crate) client_ports: RefCell<BTreeMap<String, Rc<Port>>>,
+    pub(super) client_ports: RefCell<BTreeMap<String, Rc<Port>>>,
     /// The one-way latency.
     delay: Duration,
     /// The time until which traffic from the first URL to the second is dropped.
@@ -174,13 +170,11 @@ pub(crate) struct Wires {
     /// While set, raft messages that carry a request are lost.
     pub(super) loses_requests: Cell<bool>,
     calls: mpsc::UnboundedSender<Call>,
-    /// The URLs of the processes that have exited by themselves since the operator last started them.
-    pub(super) exited: RefCell<BTreeSet<String>>,
-    pub(crate) began: Instant,
+    pub(super) began: Instant,
 }
 
 impl Wires {
-    pub(crate) fn new(delay: Duration) -> Rc<Self> {
+    pub(super) fn new(delay: Duration) -> Rc<Self> {
         let (sender, mut calls) = mpsc::unbounded_channel();
         let wires = Rc::new(Self {
             listeners: RefCell::default(),
@@ -190,7 +184,6 @@ impl Wires {
             cut_after_change: Cell::default(),
             loses_requests: Cell::default(),
             calls: sender,
-            exited: RefCell::default(),
             began: clock::now(),
         });
         let network = Rc::clone(&wires);
@@ -203,12 +196,12 @@ impl Wires {
     }
 
     /// Returns a dialer for the member with this peer URL.
-    pub(crate) fn dialer(&self, from: &str) -> Dialer {
+    pub(super) fn dialer(&self, from: &str) -> Dialer {
         Dialer { from: from.to_owned(), calls: self.calls.clone() }
     }
 
     /// Drops all traffic from `from` to `to` for the duration `time`.
-    pub(crate) fn cut(&self, from: &str, to: &str, time: Duration) {
+    pub(super) fn cut(&self, from: &str, to: &str, time: Duration) {
         let mut cuts = self.cuts.borrow_mut();
         let until = cuts.entry((from.to_owned(), to.to_owned())).or_insert_with(clock::now);
         *until = (*until).max(clock::now() + time);
@@ -220,31 +213,24 @@ impl Wires {
         self.loses_requests.set(false);
     }
 
-    /// Prints an event if `ETCHED_SIM_LOG` is set.
-    pub(super) fn say(&self, what: std::fmt::Arguments<'_>) {
-        if crate::number("ETCHED_SIM_LOG").is_some() {
-            println!("{:?} {what}", clock::since(self.began));
-        }
-    }
-
     fn is_cut(&self, from: &str, to: &str) -> bool {
         let cuts = self.cuts.borrow();
         cuts.get(&(from.to_owned(), to.to_owned())).is_some_and(|until| clock::now() < *until)
     }
 
-    pub(crate) fn listen(&self, url: &str, listener: Listener) {
+    pub(super) fn listen(&self, url: &str, listener: Listener) {
         self.listeners.borrow_mut().insert(url.to_owned(), listener);
     }
 
     /// Closes the port and all connections of a process.
-    pub(crate) fn close(&self, url: &str) {
+    pub(super) fn close(&self, url: &str) {
         self.listeners.borrow_mut().remove(url);
         for peer in self.members() {
             peer.streams.open.lock().retain(|_, (at, _)| at != url);
         }
     }
 
-    pub(crate) fn member_at(&self, url: &str) -> Option<Rc<Peer>> {
+    fn member_at(&self, url: &str) -> Option<Rc<Peer>> {
         match self.listeners.borrow().get(url)? {
             Listener::Member(peer) => Some(Rc::clone(peer)),
             Listener::Standby(_) => None,
@@ -255,12 +241,12 @@ impl Wires {
         matches!(self.listeners.borrow().get(url), Some(Listener::Standby(_)))
     }
 
-    pub(crate) fn members(&self) -> Vec<Rc<Peer>> {
+    fn members(&self) -> Vec<Rc<Peer>> {
         self.listeners.borrow().keys().filter_map(|url| self.member_at(url)).collect()
     }
 
     /// Describes every listening process, for a failure message.
-    pub(crate) fn summary(&self) -> String {
+    pub(super) fn summary(&self) -> String {
         let describe = |(url, listener): (&String, &Listener)| match listener {
             Listener::Standby(pages) => format!("{url}: {:?}", Bytes::from(pages.status())),
             Listener::Member(peer) => format!(
@@ -276,7 +262,7 @@ impl Wires {
     }
 
     /// Opens a member's missing streams, with the same checks as the real transport.
-    pub(crate) fn dial(&self, from: &Peer) {
+    pub(super) fn dial(&self, from: &Peer) {
         let own = &from.state;
         let own_url = &from.state.config.advertise_peer_urls[0];
         for member in own.members().into_iter().filter(|member| member.id != own.member_id) {
@@ -320,7 +306,7 @@ impl Wires {
     }
 
     /// Delivers the raft messages that a member has sent.
-    pub(crate) fn carry(self: &Rc<Self>, from: &Peer) {
+    pub(super) fn carry(self: &Rc<Self>, from: &Peer) {
         let url_of = |id| from.streams.open.lock().get(&id).map(|(url, _)| url.clone());
         let addressed = from
             .streams
@@ -396,8 +382,8 @@ impl Wires {
                 Response::new(pages.status().into())
             }
             Listener::Standby(_) => return None,
-            Listener::Member(peer) if peer.port.is_some() => {
-                let socket = peer.port.as_ref()?.connect(route)?;
+            Listener::Member(peer) => {
+                let socket = peer.port.connect(route)?;
                 let responder = peer.state.member_id;
                 drop(peer);
                 let mut response = tokio::select! {
@@ -407,12 +393,6 @@ impl Wires {
                 // The real transport adds this header. Without it, peers would mistake the member for an old release.
                 response.headers_mut().insert(RESPONDER, responder.into());
                 response
-            }
-            Listener::Member(peer) => {
-                let member = Arc::clone(&peer.state);
-                let alive = Rc::downgrade(&peer);
-                drop(peer);
-                respond(&member, request).await.filter(|_| alive.strong_count() > 0)?
             }
         };
         sleep(self.delay).await;
@@ -431,39 +411,4 @@ async fn lose(mut caller: oneshot::Sender<Response<Bytes>>, is_idempotent: bool)
         () = caller.closed() => None,
         () = sleep(DIAL_TIMEOUT), if is_idempotent => None,
     }
-}
-
-async fn respond(member: &Arc<MemberState>, request: Request<Bytes>) -> Option<Response<Bytes>> {
-    let response = Response::builder().header(CLUSTER_ID, format!("{:x}", member.cluster_id));
-    let path = request.uri().path();
-    if let Some(id) = path.strip_prefix(PROMOTE) {
-        return match member_changes::promote(member, id.parse().ok()?).await {
-            Ok(members) => response.body(serde_json::to_vec(&members).ok()?.into()).ok(),
-            Err(error) => response.status(412).body(error.peer_text().into()).ok(),
-        };
-    }
-    let response = match path {
-        "/members" => response.body(serde_json::to_vec(&member.members()).ok()?.into()),
-        "/version" => response.body(
-            format!(
-                r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{}"}}"#,
-                member.storage_version()
-            )
-            .into(),
-        ),
-        _ => match serve::handle(member, None, path, request.body()).await {
-            Ok(RepairResponse::Json(json)) => response.body(json.into()),
-            Ok(RepairResponse::Store(mut rows)) => {
-                let mut body = Vec::new();
-                while let Some(part) = rows.chunks.recv().await {
-                    body.extend(part.ok()?);
-                }
-                response.header(MARK, rows.mark).body(body.into())
-            }
-            Err(refusal) => response
-                .status(if refusal == Refusal::NoSuchPath { 404 } else { 409 })
-                .body(refusal.to_string().into()),
-        },
-    };
-    response.ok()
 }

@@ -8,25 +8,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etched_apply::error::Error;
-use etched_cluster::initial::{ClusterState, InitialMember};
+use etched_cluster::initial::ClusterState;
 use etched_fuzz::Rng;
-use etched_member::cluster::member_changes;
-use etched_member::peers::links::client::PeerClient;
-use etched_member::repair::running::promote;
 use etched_member::state::clock;
-use etched_member::state::config::{Config, Feature};
+use etched_member::state::config::Config;
 use etched_member::state::gate::Gate;
 use etched_member::state::member::MemberState;
+use etched_proto::etcdserverpb as pb;
 use etched_sim::{Loss, SimDisk};
 use etched_wal::disk::Disk as _;
-use tokio::sync::watch;
-use tokio::task::{JoinHandle, spawn_local};
-use tokio::time::{sleep, timeout};
+use prost::Message;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
 
-use super::clients::{self, Record, has};
-use super::network::Wires;
-use super::process::Process;
-use super::users;
+use super::super::client::rpc::{self, Rpc};
+use super::super::client::{Client, ROOT, is};
+use super::super::machine::{Standing, initial};
+use super::super::network::Wires;
+use super::super::workloads::admin;
+use super::super::world::{Task, World};
+use super::writers::{self, Record};
 
 /// The one limit within which anything that must happen has to happen.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -38,28 +39,19 @@ const OBSERVATION: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
 /// After this many writes, members have stored the earlier commit indexes, and have compared their data.
 const WRITES: u64 = 6;
+/// How long the operator waits for a member to answer a read.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a seed or a scenario chooses.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Settings {
-    pub(super) size: usize,
-    pub(super) auto_join: bool,
-    /// The one-way latency between machines.
-    pub(super) latency: Duration,
-    pub(super) catch_up_entries: usize,
-    pub(super) has_partitions: bool,
-    pub(super) has_users: bool,
-}
-
+/// The flags and the volume that a machine gets at its next start.
 pub(super) struct Machine {
     pub(super) config: Config,
     pub(super) disk: SimDisk,
-    process: Option<(JoinHandle<()>, watch::Sender<bool>)>,
+    /// How many processes had exited before the operator last started one.
+    exits: u64,
 }
 
 pub(super) struct Site {
     pub(super) rng: Rng,
-    pub(super) settings: Settings,
     pub(super) machines: Vec<Machine>,
     pub(super) record: Rc<RefCell<Record>>,
     /// Whether a volume has already been lost in this run. Recovering from a second loss needs manual commands.
@@ -67,51 +59,45 @@ pub(super) struct Site {
     may_partition: bool,
     /// The revision of the users and roles, if authentication is enabled.
     auth_revision: Option<u64>,
-    wires: Rc<Wires>,
-}
-
-pub(crate) fn initial(at: usize) -> InitialMember {
-    InitialMember {
-        name: format!("m{at}"),
-        peer_urls: vec![format!("http://127.0.0.1:{}", at + 1)],
-    }
+    world: Rc<World>,
+    writers: Option<Task>,
 }
 
 impl Site {
-    pub(super) async fn new(seed: u64, settings: Settings) -> Self {
-        let Settings { size, auto_join, .. } = settings;
-        let machine = |at| {
-            let config = Config {
-                name: initial(at).name,
-                advertise_peer_urls: initial(at).peer_urls,
-                initial_cluster: (0..size).map(initial).collect(),
-                features: vec![Feature::of(Gate::AutoJoin, auto_join)],
-                snapshot_catch_up_entries: settings.catch_up_entries,
-                log_beside: false,
-                ..etched_member::testing::config()
-            };
-            Machine { config, disk: SimDisk::new(), process: None }
-        };
+    /// Returns a new, working cluster.
+    pub(super) async fn new(world: &Rc<World>) -> Self {
+        let configs = world.machines.iter().map(|machine| machine.config.borrow().clone());
         let mut site = Self {
-            rng: Rng::new(seed),
-            settings,
-            machines: (0..size).map(machine).collect(),
+            rng: Rng::new(!world.settings.seed),
+            machines: configs
+                .map(|config| Machine { config, disk: SimDisk::new(), exits: 0 })
+                .collect(),
             record: Rc::default(),
             has_lost_volume: false,
             may_partition: false,
             auth_revision: None,
-            wires: Wires::new(settings.latency),
+            world: Rc::clone(world),
+            writers: None,
         };
-        spawn_local(clients::run(Rc::clone(&site.wires), Rc::clone(&site.record)));
         let all = site.shuffled();
         site.start_each(&all).await;
-        if settings.has_users {
-            let member = site.member(all[0]).await;
-            users::enable(&member).await;
-            site.auth_revision = Some(member.auth.revision());
-        }
+        let member = site.member(0).await;
+        admin::add_users(world, &mut site.rng).await;
+        site.auth_revision = member.auth.is_enabled().then(|| member.auth.revision());
+        drop(member);
+        let rng = Rng::new(site.rng.next_u64());
+        site.writers =
+            Some(Task::spawn(writers::run(Rc::clone(world), Rc::clone(&site.record), rng)));
         site.expect_right_data().await;
         site
+    }
+
+    pub(super) fn has_auto_join(&self) -> bool {
+        self.world.has(Gate::AutoJoin)
+    }
+
+    fn wires(&self) -> &Wires {
+        &self.world.wires
     }
 
     /// Returns the indexes of all machines.
@@ -128,14 +114,14 @@ impl Site {
 
     /// Lets partitions begin now and after each start, if the settings have them.
     pub(super) fn allow_partitions(&mut self) {
-        self.may_partition = self.settings.has_partitions;
+        self.may_partition = self.world.settings.operator.is_some_and(|it| it.has_partitions);
         self.partition_by_chance();
     }
 
     /// Establishes the precondition that all machines reach each other, until [`Self::allow_partitions`].
     pub(super) fn require_connected(&mut self) {
         self.may_partition = false;
-        self.wires.heal();
+        self.wires().heal();
     }
 
     /// Sometimes cuts a machine off for a few seconds, in one direction or in both.
@@ -146,43 +132,37 @@ impl Site {
         let at = self.rng.below(self.machines.len());
         let time = Duration::from_millis(self.rng.pick(&[500, 2500, 6000]));
         let [cuts_out, cuts_in] = self.rng.pick(&[[true, true], [true, false], [false, true]]);
-        self.wires.say(format_args!("cut m{at} for {time:?}; out: {cuts_out}, in: {cuts_in}"));
+        self.say(format_args!("cut m{at} for {time:?}; out: {cuts_out}, in: {cuts_in}"));
         for other in self.all().into_iter().filter(|other| *other != at) {
             if cuts_out {
-                self.wires.cut(&url(at), &url(other), time);
+                self.wires().cut(&url(at), &url(other), time);
             }
             if cuts_in {
-                self.wires.cut(&url(other), &url(at), time);
+                self.wires().cut(&url(other), &url(at), time);
             }
         }
     }
 
     /// Drops all raft messages that carry a request, until [`Self::require_connected`].
     pub(super) fn lose_requests(&self) {
-        self.wires.loses_requests.set(true);
+        self.wires().loses_requests.set(true);
     }
 
     /// Lets a leader send one more membership change, and then cuts that link until [`Self::require_connected`].
     pub(super) fn cut_after_next_change(&self) {
-        self.wires.cut_after_change.set(Some(PATIENCE));
+        self.wires().cut_after_change.set(Some(PATIENCE));
     }
 
     pub(super) fn start(&mut self, at: usize) {
         self.say(format_args!("start m{at}"));
-        self.wires.exited.borrow_mut().remove(&url(at));
-        let machine = &mut self.machines[at];
-        let (stop, stopped) = watch::channel(false);
-        let process = Process {
-            config: machine.config.clone(),
-            budgets: etched_system::Budgets::default(),
-            disk: machine.disk.clone(),
-            wires: Rc::clone(&self.wires),
-            client: PeerClient::new(self.wires.dialer(&machine.config.advertise_peer_urls[0])),
-            seed: self.rng.next_u64(),
-            stop: stopped,
-        };
-        machine.config.force_new_cluster = false;
-        assert!(machine.process.replace((spawn_local(process.live()), stop)).is_none());
+        let machine = &self.world.machines[at];
+        assert_eq!(machine.standing.replace(Standing::Operated), Standing::Removed);
+        let next = &mut self.machines[at];
+        next.exits = machine.exits.get();
+        machine.config.replace(next.config.clone());
+        machine.volume.replace(next.disk.clone());
+        machine.down_until.set(Instant::now());
+        next.config.force_new_cluster = false;
     }
 
     pub(super) async fn start_each(&mut self, machines: &[usize]) {
@@ -207,7 +187,10 @@ impl Site {
     pub(super) async fn cut_power(&mut self, machines: &[usize]) {
         for at in machines {
             let loss = self.power_cut();
-            self.end(*at, Some(loss)).await;
+            self.begin_to_end(*at, Some(loss));
+        }
+        for at in machines {
+            self.until_ended(*at).await;
         }
     }
 
@@ -217,37 +200,67 @@ impl Site {
 
     /// Ends the process on machine `at`, if it runs. Without a `loss`, the process stops gracefully.
     pub(super) async fn end(&mut self, at: usize, loss: Option<Loss>) {
-        let Some((process, stop)) = self.machines[at].process.take() else { return };
-        self.wires.say(format_args!("stop m{at}: {loss:?}"));
-        stop.send_replace(true);
-        if let Some(loss) = loss {
-            self.machines[at].disk.restart(loss);
-            process.abort();
+        self.begin_to_end(at, loss);
+        self.until_ended(at).await;
+    }
+
+    fn begin_to_end(&self, at: usize, loss: Option<Loss>) {
+        let machine = &self.world.machines[at];
+        if machine.standing.replace(Standing::Removed) == Standing::Removed {
+            return;
         }
-        assert!(!process.await.is_err_and(|error| error.is_panic()), "m{at} has panicked");
-        self.wires.close(&url(at));
+        self.say(format_args!("stop m{at}: {loss:?}"));
+        machine.stop.send_replace(true);
+        match loss {
+            Some(loss) if machine.is_running.get() => machine.kill(loss),
+            Some(loss) => machine.disk().restart(loss),
+            None => {}
+        }
+    }
+
+    async fn until_ended(&self, at: usize) {
+        // Each process holds a receiver.
+        let ended = tokio::time::timeout(PATIENCE, self.world.machines[at].stop.closed()).await;
+        assert!(ended.is_ok(), "m{at} does not stop\n{}", self.wires().summary());
     }
 
     /// Returns the member on machine `at`, if it has left standby.
     pub(super) fn running(&self, at: usize) -> Option<Arc<MemberState>> {
-        Some(Arc::clone(&self.wires.member_at(&url(at))?.state))
+        Some(Arc::clone(&self.world.machines[at].api()?.member))
     }
 
     pub(super) fn is_in_standby(&self, at: usize) -> bool {
-        self.wires.is_in_standby(&url(at))
+        self.wires().is_in_standby(&url(at))
     }
 
-    /// Returns whether the process on machine `at` has exited since [`Self::start`].
+    /// Returns whether a process on machine `at` has exited since [`Self::start`].
     pub(super) fn has_exited(&self, at: usize) -> bool {
-        self.wires.exited.borrow().contains(&url(at))
+        self.world.machines[at].exits.get() > self.machines[at].exits
     }
 
-    /// Returns the member on machine `at`, if that member is a voter and can serve a linearizable read.
+    /// Like each run of etcdctl, this client has its own connection and login.
+    fn etcdctl(&self, at: usize) -> Client {
+        let mut rng = Rng::new(self.world.count("commands", 1));
+        Client::at(&self.world, ROOT, at, &mut rng)
+    }
+
+    /// Sends one command to machine `at`.
+    pub(super) async fn command(
+        &self,
+        at: usize,
+        rpc: &Rpc,
+        request: impl Message,
+    ) -> Result<(), Status> {
+        self.etcdctl(at).call(rpc, &request).await
+    }
+
+    /// Returns the member on machine `at`, if that member is a voter and serves a linearizable read.
     async fn serving(&self, at: usize) -> Option<Arc<MemberState>> {
-        let member = self.running(at)?;
-        let is_ready = member.lifecycle.is_published() && !member.raft.is_learner();
-        let read = timeout(Duration::from_secs(2), member.wait_for_linearizable_read());
-        (is_ready && read.await == Ok(Ok(()))).then(|| Arc::clone(&member))
+        self.running(at)?;
+        let request = pb::RangeRequest { key: "k".into(), ..Default::default() };
+        let read =
+            self.etcdctl(at).call_within::<()>(&rpc::RANGE, &request, Some(READ_TIMEOUT)).await;
+        self.running(at).filter(|_| read.result.is_ok())
     }
 
     pub(super) async fn all_serving(&self) -> Vec<Arc<MemberState>> {
@@ -274,7 +287,7 @@ impl Site {
         outcome: impl AsyncFn() -> Option<T>,
     ) -> T {
         let outcome = poll(PATIENCE, outcome).await;
-        outcome.unwrap_or_else(|| panic!("{failure}\n{}", self.wires.summary()))
+        outcome.unwrap_or_else(|| panic!("{failure}\n{}", self.wires().summary()))
     }
 
     pub(super) async fn wait_until(&self, failure: &str, condition: impl AsyncFn() -> bool) {
@@ -292,7 +305,7 @@ impl Site {
             None
         };
         if let Some(at) = poll(OBSERVATION, serving).await {
-            panic!("m{at} {failure}\n{}", self.wires.summary());
+            panic!("m{at} {failure}\n{}", self.wires().summary());
         }
     }
 
@@ -327,9 +340,10 @@ impl Site {
     /// Removes the member on machine `at`, like `etcdctl member remove` sent to machine `through`.
     pub(super) async fn remove(&self, at: usize, through: usize) {
         self.say(format_args!("remove m{at}"));
-        self.repeat(through, "remove a member", async |member| match id_at(&member, at) {
-            Some(id) => member_changes::remove(&member, id).await.ok().map(drop),
-            None => Some(()),
+        self.repeat(through, "remove a member", async |member| {
+            let Some(id) = id_at(&member, at) else { return Some(()) };
+            drop(member);
+            self.command(through, &rpc::REMOVE_MEMBER, pb::MemberRemoveRequest { id }).await.ok()
         })
         .await;
     }
@@ -340,35 +354,46 @@ impl Site {
         self.stop(&[at]).await;
         let is_learner = self.rng.chance(50);
         self.say(format_args!("add m{at}; as a learner: {is_learner}"));
-        let member = self
+        let request = pb::MemberAddRequest { peer_ur_ls: initial(at).peer_urls, is_learner };
+        let (id, listed) = self
             .repeat(through, "add a member", async |member| {
-                let _ = member_changes::add(&member, initial(at).peer_urls, is_learner).await;
-                id_at(&member, at).map(|_| member)
+                drop(member);
+                let _ = self.command(through, &rpc::ADD_MEMBER, request.clone()).await;
+                let member = self.running(through)?;
+                let listed =
+                    self.all().into_iter().filter(|other| id_at(&member, *other).is_some());
+                Some((id_at(&member, at)?, listed.map(initial).collect()))
             })
             .await;
-        let listed =
-            (0..self.machines.len()).filter(|other| id_at(&member, *other).is_some()).map(initial);
-        let id = id_at(&member, at).expect("it was added");
         let machine = &mut self.machines[at];
-        machine.config.initial_cluster = listed.collect();
+        machine.config.initial_cluster = listed;
         machine.config.initial_cluster_state = ClusterState::Existing;
         machine.disk = SimDisk::new();
         self.start_each(&[at]).await;
         if is_learner {
-            // A promotion that a partition interrupts may still take effect.
-            let is_uncertain = Cell::new(false);
-            self.repeat(through, "promote a member", async |member| {
-                match promote::for_client(&member, id, None).await {
-                    Ok(_) => return Some(()),
-                    Err(Error::MemberNotLearner) if is_uncertain.get() => return Some(()),
-                    Err(Error::MemberNotLearner | Error::LearnerNotReady) => {}
-                    Err(_) => is_uncertain.set(self.may_partition),
-                }
-                None
-            })
-            .await;
+            self.promote(id, through).await;
         }
         self.member(at).await;
+    }
+
+    async fn promote(&self, id: u64, through: usize) {
+        // A promotion that a partition interrupts may still take effect.
+        let is_uncertain = Cell::new(false);
+        self.repeat(through, "promote a member", async |member| {
+            drop(member);
+            let request = pb::MemberPromoteRequest { id };
+            let Err(status) = self.command(through, &rpc::PROMOTE_MEMBER, request).await else {
+                return Some(());
+            };
+            if is(&status, Error::MemberNotLearner) {
+                return is_uncertain.get().then_some(());
+            }
+            if !is(&status, Error::LearnerNotReady) {
+                is_uncertain.set(self.may_partition);
+            }
+            None
+        })
+        .await;
     }
 
     /// Returns the names of the damaged files that repairs have renamed and preserved on machine `at`.
@@ -387,7 +412,6 @@ impl Site {
         for at in 0..self.machines.len() {
             let member = self.member(at).await;
             let record = self.record.borrow();
-            assert_eq!(record.faults, [""; 0]);
             assert_eq!(kept.iter().find(|key| !has(&member, key)), None, "m{at} has lost a write");
             assert_eq!(
                 record.mistakes.iter().find(|key| has(&member, key)),
@@ -412,7 +436,7 @@ impl Site {
     }
 
     pub(super) fn say(&self, what: std::fmt::Arguments<'_>) {
-        self.wires.say(what);
+        self.world.log(what);
     }
 }
 
@@ -426,6 +450,10 @@ async fn poll<T>(limit: Duration, outcome: impl AsyncFn() -> Option<T>) -> Optio
         sleep(POLL).await;
     }
     None
+}
+
+pub(super) fn has(member: &MemberState, key: &str) -> bool {
+    member.reader.count(key.as_bytes(), b"") > 0
 }
 
 fn url(at: usize) -> String {

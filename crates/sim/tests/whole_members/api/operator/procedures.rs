@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use etched_apply::raft_request::RequestKind;
+use etched_apply::error::Error;
 use etched_cluster::initial::ClusterState;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_member::raft::interface::event::{Event, Waiter};
@@ -14,16 +14,17 @@ use etched_member::repair::evidence::damage::DamageKind;
 use etched_proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use etched_sim::SimDisk;
 use etched_wal::disk::Disk as _;
-use prost::Message;
 use tokio::sync::oneshot;
 
+use super::super::client::{is, rpc};
+use super::super::machine::initial;
 use super::restores::{self, configure_new, expect_to_stay_apart};
-use super::site::{Site, id_at, initial};
-use super::users;
+use super::scenarios::{self, Scenario};
+use super::site::{Site, id_at};
 use crate::exemptions::Exemption;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Procedure {
+pub(in super::super) enum Procedure {
     Restore,
     RestoreOnOneMember,
     RollBack,
@@ -38,6 +39,8 @@ pub(super) enum Procedure {
     Upgrade,
     RemoveLeaderOfTwo,
     PowerCut,
+    /// A sequence that seeds do not draw.
+    Scenario(Scenario),
 }
 
 pub(super) const PROCEDURES: [Procedure; 14] = {
@@ -89,6 +92,7 @@ pub(super) async fn perform(site: &mut Site, procedure: Procedure) {
             site.cut_power(order).await;
             site.start_each(order).await;
         }
+        Procedure::Scenario(scenario) => scenarios::perform(site, scenario).await,
     }
 }
 
@@ -122,7 +126,7 @@ pub(super) async fn remove_and_add(site: &mut Site, at: usize, through: usize) {
     site.stop(&[at]).await;
     site.require_connected();
     site.machines[at].disk = SimDisk::new();
-    site.record.borrow_mut().avoided = Some(initial(at).name);
+    site.record.borrow_mut().avoided = Some(at);
     site.start(at);
     if site.machines[at].config.initial_cluster.len() > 1 {
         site.expect_no_service(&[at], "serves although it was removed").await;
@@ -183,7 +187,7 @@ pub(super) async fn remove_leader_of_two(site: &mut Site, order: &[usize]) {
 /// Precondition without `AutoJoin`: the empty member reaches its peers, which tell it that it has run before.
 async fn wrong_mount(site: &mut Site, order: &[usize]) {
     let is_alone = |at: &usize| site.machines[*at].config.initial_cluster.len() == 1;
-    if !site.settings.auto_join || order.iter().any(is_alone) {
+    if !site.has_auto_join() || order.iter().any(is_alone) {
         site.require_connected();
     }
     let volumes: Vec<_> = site.machines.iter().map(|machine| machine.disk.clone()).collect();
@@ -209,7 +213,7 @@ async fn wrong_mount(site: &mut Site, order: &[usize]) {
 pub(super) async fn lose_one_volume(site: &mut Site, at: usize, through: usize) {
     site.require_connected();
     site.stop(&[at]).await;
-    let auto_join = site.settings.auto_join;
+    let auto_join = site.has_auto_join();
     let machine = &mut site.machines[at];
     machine.disk = SimDisk::new();
     if auto_join {
@@ -243,7 +247,7 @@ async fn lose_most_volumes(site: &mut Site, order: &[usize]) {
     configure_new(site, &site.machines[0].config.initial_cluster_token.clone());
     order[1..].iter().for_each(|at| site.machines[*at].disk = SimDisk::new());
     site.start_each(&order[1..]).await;
-    if site.settings.auto_join {
+    if site.has_auto_join() {
         site.record.borrow_mut().is_suspended = false;
         site.expect_no_service(&order[1..], "has formed a second cluster").await;
     } else {
@@ -303,21 +307,25 @@ pub(super) async fn diverge(site: &mut Site, order: &[usize], have_leases_matche
         site.start_each(&order[1..]).await;
         site.await_writes(order).await;
     }
-    propose(site, order[1], RequestKind::LeaseGrant, LeaseGrantRequest { id, ttl: 9000 }).await;
+    site.repeat(order[1], "grant a lease", async |_| {
+        let granted =
+            site.command(order[1], &rpc::GRANT, LeaseGrantRequest { id, ttl: 9000 }).await;
+        (granted.err().is_none_or(|status| is(&status, Error::LeaseExists))).then_some(())
+    })
+    .await;
     let repair = async || site.running(order[0])?.repair.past_repairs.get(before).cloned();
     if let Some(repair) = site.soon(repair).await {
         assert_eq!(repair.kind, DamageKind::Divergence);
     } else {
         assert!(!have_leases_matched, "m{} does not repair itself", order[0]);
         Exemption::DifferentLeasesTolerated.count();
-        propose(site, order[0], RequestKind::LeaseRevoke, LeaseRevokeRequest { id }).await;
+        let revoke =
+            async |_| site.command(order[0], &rpc::REVOKE, LeaseRevokeRequest { id }).await.ok();
+        site.repeat(order[0], "revoke a lease", revoke).await;
+        // Unlike a lease that a member has loaded, the planted one was never added to its hash. A restart corrects that.
+        site.end(order[0], None).await;
+        site.start(order[0]);
     }
-}
-
-async fn propose(site: &Site, at: usize, kind: RequestKind, request: impl Message) {
-    let body = request.encode_to_vec();
-    site.repeat(at, "respond", async |member| member.propose(users::app(), kind, &body).await.ok())
-        .await;
 }
 
 /// Simulates an upgrade from a release that did not record the log history in `member/peers`.

@@ -5,11 +5,14 @@ use std::path::Path;
 use etched_bolt::Database;
 use etched_cluster::initial::ClusterState;
 use etched_datadir::restore::{Restore, RestoreDisk};
+use etched_proto::etcdserverpb::PutRequest;
 use etched_sim::SimDisk;
 use etched_wal::disk::Disk as _;
 
-use super::clients::{has, put};
-use super::site::{Site, initial};
+use super::super::client::rpc;
+use super::super::machine::initial;
+use super::site::{Site, has};
+use super::writers::MISTAKES;
 use crate::exemptions::Exemption;
 use crate::snapshots;
 
@@ -56,6 +59,7 @@ pub(super) async fn restore(site: &mut Site) {
 /// The restore may have succeeded, or the old members may have undone it. The remedy is a restore with a new token.
 pub(super) async fn finish_repeated_restore(site: &mut Site, backup: &Backup, order: &[usize]) {
     let mistake = site.record.borrow().mistakes.last().cloned().expect("it is to be undone");
+    Exemption::RepeatedRestoreUndone.count_opportunity();
     let is_undone = async || {
         let serving = site.all_serving().await;
         let has_mistake = serving.iter().any(|member| has(member, &mistake));
@@ -77,7 +81,7 @@ pub(super) async fn restore_on_one_member(site: &mut Site, order: &[usize]) {
     site.require_connected();
     restore_one_of_all(site, order[0]).await;
     site.start_each(&order[1..]).await;
-    if !site.settings.auto_join {
+    if !site.has_auto_join() {
         let have_exited = async || order[1..].iter().all(|at| site.has_exited(*at));
         site.wait_until("an empty member does not exit", have_exited).await;
         site.stop(&order[1..]).await;
@@ -159,9 +163,14 @@ fn restored_volumes(site: &mut Site, backup: &Backup, suffix: &str) -> Vec<SimDi
 /// Writes a key by mistake, so that the operator has to roll back. Only the keys in `kept` are required to survive the
 /// rollback.
 async fn make_mistake(site: &Site, kept: &[String]) {
-    let key = format!("mistake {}", site.record.borrow().mistakes.len());
+    let key = format!("{MISTAKES}{}", site.record.borrow().mistakes.len());
+    let put = PutRequest { key: key.clone().into(), ..Default::default() };
     site.repeat(0, "write", async |member| {
-        (has(&member, &key) || put(&member, &key).await).then_some(())
+        if has(&member, &key) {
+            return Some(());
+        }
+        drop(member);
+        site.command(0, &rpc::PUT, put.clone()).await.ok()
     })
     .await;
     site.await_writes(&site.all()).await;

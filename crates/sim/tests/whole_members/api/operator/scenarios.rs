@@ -1,0 +1,140 @@
+//! Sequences of procedures that random seeds reach too rarely. Each names a counter that shows its situation.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use etched_cluster::initial::ClusterState;
+
+use super::super::plan::{FAR, Plan};
+use super::Setup;
+use super::procedures::{self, Procedure};
+use super::restores::{self, Restart};
+use super::site::{Site, id_at};
+
+const THREE: Setup = Setup {
+    size: 3,
+    auto_join: false,
+    latency: Duration::from_millis(1),
+    catch_up_entries: 5000,
+    has_partitions: false,
+    has_users: false,
+};
+const WITH_AUTO_JOIN: Setup = Setup { auto_join: true, ..THREE };
+const ORDER: &[usize] = &[0, 1, 2];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in super::super) enum Scenario {
+    JoinPastEmptyPeer,
+    WipeMemberWithoutPeers,
+    RestoreReplacedMember,
+    DivergeAfterRestart,
+    RepeatRestore,
+    RemoveLeaderOfTwo,
+}
+
+/// The name, the counter that must rise, the cluster, and the steps.
+const SCENARIOS: [(&str, &str, Setup, Scenario); 6] = [
+    ("join-past-empty-peer", "procedures", Setup { size: 5, ..THREE }, Scenario::JoinPastEmptyPeer),
+    (
+        "wiped-without-peers",
+        "WipedMemberServesAlone",
+        WITH_AUTO_JOIN,
+        Scenario::WipeMemberWithoutPeers,
+    ),
+    ("restore-replaced-member", "procedures", WITH_AUTO_JOIN, Scenario::RestoreReplacedMember),
+    (
+        "diverge-after-restart",
+        "DifferentLeasesTolerated",
+        Setup { latency: FAR, ..THREE },
+        Scenario::DivergeAfterRestart,
+    ),
+    ("repeated-restore", "RepeatedRestoreUndone", THREE, Scenario::RepeatRestore),
+    (
+        "removed-leader-of-two",
+        "QuorumLostOnPurpose",
+        Setup { has_users: true, ..THREE },
+        Scenario::RemoveLeaderOfTwo,
+    ),
+];
+
+/// Returns the name of each scenario, and the counter that must rise.
+pub(in super::super) fn all() -> Vec<(&'static str, &'static str)> {
+    SCENARIOS.iter().map(|(name, counter, ..)| (*name, *counter)).collect()
+}
+
+pub(in super::super) fn plan(name: &str, seed: u64) -> Plan {
+    let (.., setup, scenario) = SCENARIOS.iter().find(|it| it.0 == name).expect("a known scenario");
+    setup.plan(seed, &[Procedure::Scenario(*scenario)])
+}
+
+pub(super) async fn perform(site: &mut Site, scenario: Scenario) {
+    match scenario {
+        Scenario::JoinPastEmptyPeer => join_past_empty_peer(site).await,
+        Scenario::WipeMemberWithoutPeers => {
+            site.machines[0].config.initial_cluster.truncate(1);
+            procedures::remove_and_add(site, 0, 1).await;
+        }
+        Scenario::RestoreReplacedMember => restore_replaced_member(site).await,
+        Scenario::DivergeAfterRestart => procedures::diverge(site, ORDER, false).await,
+        Scenario::RepeatRestore => repeat_restore(site).await,
+        Scenario::RemoveLeaderOfTwo => procedures::remove_leader_of_two(site, ORDER).await,
+    }
+}
+
+/// Members join a restored member although the first peer that they ask has no log.
+async fn join_past_empty_peer(site: &mut Site) {
+    restores::restore_one_of_all(site, 4).await;
+    for machine in &mut site.machines {
+        machine.config.initial_cluster_state = ClusterState::Existing;
+    }
+    site.start(0);
+    let first = site.wait_for("m0 does not join", async || site.running(0)).await;
+    assert!(first.members().is_empty(), "m0 has a log without a quorum");
+    (1..4).for_each(|at| site.start(at));
+}
+
+/// A rolling restore begins with a member that was replaced.
+async fn restore_replaced_member(site: &mut Site) {
+    let original = site.member(0).await.member_id;
+    procedures::lose_one_volume(site, 0, 1).await;
+    assert_ne!(id_at(&*site.member(1).await, 0), Some(original), "m0 was not replaced");
+    let backup = restores::save(site).await;
+    let volumes = restores::prepare(site, &backup, "").await;
+    site.stop(&[0]).await;
+    site.machines[0].disk = volumes[0].clone();
+    restores::expect_to_stay_apart(site, 0).await;
+    restores::replace_volumes(site, &volumes, &ORDER[1..], Restart::Rolling).await;
+    assert_eq!(site.member(0).await.member_id, original);
+}
+
+/// An old member undoes a repeated restore, and a new token helps.
+async fn repeat_restore(site: &mut Site) {
+    let backup = restores::save(site).await;
+    let volumes = restores::prepare(site, &backup, "").await;
+    restores::replace_volumes(site, &volumes, ORDER, Restart::Rolling).await;
+    site.expect_right_data().await;
+    let volumes = restores::prepare(site, &backup, "").await;
+    site.record.borrow_mut().is_suspended = true;
+    site.stop(&ORDER[..2]).await;
+    // The two clusters look the same from the first commit of the restored members until their first request.
+    site.lose_requests();
+    for (at, volume) in volumes.iter().enumerate().take(2) {
+        site.machines[at].disk = volume.clone();
+        site.start(at);
+    }
+    // A member that has led has a request of its own in its log, which gives it a third history.
+    let leaders = RefCell::new(BTreeSet::new());
+    let meets_old = |at: &usize| {
+        let Some((restored, old)) = site.running(*at).zip(site.running(2)) else { return false };
+        leaders.borrow_mut().extend(restored.is_leader().then_some(*at));
+        !leaders.borrow().contains(at) && old.peers.active_since(restored.member_id).is_some()
+    };
+    match site.soon(async || (0..2).filter(meets_old).last()).await {
+        Some(follower) => site.stop(&[1 - follower]).await,
+        // This seed misses the situation, so the restore continues.
+        None => restores::replace_volumes(site, &volumes, &[2], Restart::Rolling).await,
+    }
+    site.require_connected();
+    restores::finish_repeated_restore(site, &backup, ORDER).await;
+}
