@@ -238,7 +238,7 @@ impl Evidence<'_> {
                 return false;
             };
             last.has_overlap(&role, &permission.key)
-        } else if self.says(WATCH_LOST) && self.client.user == GUEST {
+        } else if self.says(WATCH_LOST) && self.client.user == GUEST && !is_enabled_now {
             first.revision < last.revision || self.history.rights.denied_since.is_some()
         } else {
             let lasting = [rpc::WATCH, rpc::OBSERVE, rpc::KEEP_ALIVE, rpc::LOCK, rpc::CAMPAIGN];
