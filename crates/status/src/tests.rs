@@ -201,6 +201,8 @@ fn what_was_not_seen_is_not_healthy() {
     }
     let without_metrics = with_third(Probe { scrapes: None, ..serving(3, "") });
     assert_eq!((without_metrics.health, without_metrics.is_settled), (Health::Unknown, false));
+    let behind_ingress = with_third(Probe { scrapes: None, is_balanced: true, ..serving(3, "") });
+    assert_eq!((behind_ingress.health, behind_ingress.is_settled), (Health::Unknown, true));
 }
 
 #[test]

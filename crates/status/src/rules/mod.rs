@@ -43,7 +43,7 @@ pub fn diagnose(cluster: &Cluster) -> Report {
     let is_settled = !all.iter().any(Finding::blocks_restarts)
         && takes_writes == Some(true)
         && facts.members(|state| state != State::Serving).is_empty()
-        && !facts.states.iter().any(|(member, state)| unseen::lacks_metrics(member, *state));
+        && !facts.states.iter().any(|(member, state)| awaits_metrics(member, *state));
     all.sort_by_key(|finding| finding.severity);
     let (notes, findings): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|it| it.severity == Severity::Note);
@@ -72,6 +72,11 @@ pub fn diagnose(cluster: &Cluster) -> Report {
         notes,
         unseen,
     }
+}
+
+/// Whether a later observation may still get the member's metrics. It will not if another server answers at their URL.
+fn awaits_metrics(member: &Member, state: State<'_>) -> bool {
+    unseen::lacks_metrics(member, state) && !member.probe.is_balanced
 }
 
 /// Whether the cluster shows no sign of a fault, so that the observation can end early.
