@@ -99,7 +99,16 @@ fn a_leader_that_was_paused_answers_no_read_from_its_old_state() {
 #[test]
 fn a_leader_with_a_slow_log_keeps_the_leases() {
     survives(LOOPBACK, Fault::SlowLeaderLog);
-    survives(LOOPBACK, Fault::VerySlowLeaderLog);
+}
+
+#[test]
+fn a_leader_with_a_very_slow_log_hands_over_and_keeps_the_leases() {
+    run(3, LOOPBACK, 1, |cluster, rng| {
+        let leader = |cluster: &Cluster<'_>| cluster.leader().unwrap().member.state.member_id;
+        let slow = leader(cluster);
+        serve(cluster, Fault::VerySlowLeaderLog, rng);
+        assert_ne!(leader(cluster), slow);
+    });
 }
 
 #[test]

@@ -384,7 +384,9 @@ impl<'a> Follower<'a> {
         };
         if !self.client.is_proxied() {
             // As in etcd, a snapshot lacks the events that its sender has compacted.
-            if world.machines[self.stream.place.machine].snapshot_at.get() >= Some(self.opened) {
+            let installed = world.machines[self.stream.place.machine].snapshot_at.get();
+            let compacted_at = |at| history.model.states_since(history.index_at(at))[0].compacted;
+            if installed.is_some_and(|at| self.opened <= at && compacted <= compacted_at(at)) {
                 return watcher.next;
             }
             // Queued responses arrive before the cancellation, so the queue never held more than the client has received.
