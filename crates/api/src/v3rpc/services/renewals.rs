@@ -261,8 +261,13 @@ async fn remove_refused(
     let mut refused = first_refused(member, credentials, ids)?;
     if member.is_leader() {
         // The permission may have been granted through another member, in an entry that this member has not applied
-        // yet.
-        refused = match member.wait_for_linearizable_read().await {
+        // yet. A deposed leader refuses at once, like any follower, so that its client can log in and renew elsewhere.
+        let caught_up = tokio::select! {
+            biased;
+            caught_up = member.wait_for_linearizable_read() => caught_up,
+            () = member.raft.until_leader_is_not(member.leader()) => Ok(()),
+        };
+        refused = match caught_up {
             Ok(()) => first_refused(member, credentials, ids)?,
             Err(error) => (refused.0, error),
         };

@@ -18,7 +18,7 @@ const VICTIM: usize = 1;
 /// The name, the counter that must rise, and the function that writes the plan.
 type Scenario = (&'static str, &'static str, fn(&mut Script));
 
-const SCENARIOS: [Scenario; 9] = [
+const SCENARIOS: [Scenario; 10] = [
     ("contention", "races", contention),
     ("distant-locks", "calls overtaken by a change of rights", distant_locks),
     ("short-watch-queues", "ShortWatchQueue", short_watch_queues),
@@ -28,6 +28,7 @@ const SCENARIOS: [Scenario; 9] = [
     ("restart-before-promotion", "PromotionWithLostToken", restart_before_promotion),
     ("all-stop-at-once", "failed transfers", all_stop_at_once),
     ("calls-after-snapshot", "calls before a leader is known", calls_after_snapshot),
+    ("refusal-at-isolated-leader", "renewals refused in isolation", refusal_at_isolated_leader),
 ];
 
 /// Returns the name of each scenario, and the counter that must rise.
@@ -112,6 +113,15 @@ fn calls_after_snapshot(script: &mut Script) {
     script.clients(0, 12, Workload::QuietWatch);
     script.fault(3, Fault::Isolate, 12);
     script.clients(12, 4, Workload::Keys);
+}
+
+/// Streams without a token reach a leader that has just enabled authentication, and has then been isolated.
+fn refusal_at_isolated_leader(script: &mut Script) {
+    script.plan.settings.auth = Auth::Later;
+    script.fault(1, Fault::MoveLeader, 1);
+    script.clients(9, 12, Workload::Lease);
+    script.clients(11, 1, Workload::EnableAuth);
+    script.fault(12, Fault::Isolate, 12);
 }
 
 /// A plan that is being written. Times are in seconds.

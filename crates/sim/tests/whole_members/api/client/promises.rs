@@ -206,6 +206,12 @@ impl Client {
         let is_isolated = fault.is_some_and(|it| {
             it.fault == Fault::Isolate && it.machine == Some(place.machine) && answered < it.began
         });
+        let is_deposed = fault.is_some_and(|it| {
+            it.hits_leader && it.began.elapsed() < 2 * self.world.settings.config.election_timeout
+        });
+        if is_isolated && is_deposed && is(status, Error::UserEmpty) {
+            self.world.count("renewals refused in isolation", 1);
+        }
         if is_isolated && self.requires_leader && self.world.settings.auth == Auth::On {
             self.world.count("sessions at an isolated member", 1);
             assert!(
