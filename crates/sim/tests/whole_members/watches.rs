@@ -22,7 +22,7 @@ pub(crate) struct Watch {
     next: Option<i64>,
     /// The serving member's id, the number of times that its machine has started a member, and the watch stream.
     at: Option<(u64, u64, Stream)>,
-    /// How many turns the client skips before it reads again. Its stream fills up meanwhile.
+    /// How many turns the client skips before it reads again, so that its stream fills up.
     pub(crate) skipped_turns: u32,
 }
 
