@@ -84,6 +84,14 @@ impl Commits {
         self.last_conf_change > self.returned
     }
 
+    /// Returns the membership change for which [`Self::needs_append`] is true.
+    pub(crate) fn unrecorded_change(&self) -> Option<&Entry> {
+        if !self.needs_append() {
+            return None;
+        }
+        self.waiting.iter().find(|entry| entry.index == self.last_conf_change)
+    }
+
     /// Whether `commit` should be written although there are no entries to write.
     pub(crate) fn is_due(&self, commit: u64) -> bool {
         self.needs_append() || self.idle_ticks > 1 && commit > self.returned

@@ -9,6 +9,9 @@
 //! messages that promise nothing, such as forwarded proposals and reads. Heartbeat responses are also sent immediately
 //! unless a term, vote or snapshot is waiting to be synced, so that a slow disk does not cause an election.
 //!
+//! One commit index holds messages back like a vote: the one that removes the only other voter. That voter leaves for
+//! good when it learns of the commit. If this member then crashed and forgot the commit, it would wait for that voter.
+//!
 //! This differs from raft-rs, which delays all follower messages and sends all leader messages immediately. raft-rs
 //! sends them even for a sole voter whose new term is not on disk yet, although that voter could lead the same term
 //! again after a crash.
@@ -18,7 +21,9 @@ use etched_wal::{Entry, SnapshotMark};
 use raft::Ready;
 use raft::eraftpb::{self, MessageType};
 
-use crate::convert::{entry_from_raft, hard_state_from_raft, mark_from_raft};
+use crate::convert::{
+    ConfChange, ConfChangeKind, entry_from_raft, hard_state_from_raft, mark_from_raft,
+};
 use crate::node::{Node, Output, SoftState, UnsyncedAppend, acknowledgement, role};
 use crate::writer::{Append, Writer};
 use crate::{Error, message};
@@ -188,13 +193,27 @@ impl Node {
         assert!(must_sync || new.is_empty() && snapshot.is_none(), "new entries need a sync");
         let entries: Vec<Entry> = new.iter().map(entry_from_raft).collect();
         store.append(new);
-        if !must_sync {
+        let becomes_sole_voter = self.commits_removal_of_other_voter();
+        if !must_sync && !becomes_sole_voter {
             return None;
         }
         let vote = (self.hard_state.term, self.hard_state.vote);
-        let blocks_messages = snapshot.is_some() || vote != self.appended_term_vote;
+        let blocks_messages =
+            snapshot.is_some() || vote != self.appended_term_vote || becomes_sole_voter;
         self.appended_term_vote = vote;
         Some(self.issue_append(snapshot, entries, blocks_messages, replaces))
+    }
+
+    /// Whether the next append is the first to record that the only other voter's removal is committed.
+    fn commits_removal_of_other_voter(&self) -> bool {
+        let Some(entry) = self.commits.unrecorded_change() else { return false };
+        let Ok(change) = ConfChange::decode(entry.data.clone()) else { return false };
+        let voters = self.raw.raft.prs().conf().voters().ids();
+        change.kind == ConfChangeKind::RemoveNode
+            && change.node_id != self.config.id
+            && voters.len() == 2
+            && voters.contains(change.node_id)
+            && voters.contains(self.config.id)
     }
 
     /// Creates the next append and tracks it as unsynced.

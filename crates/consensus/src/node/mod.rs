@@ -56,7 +56,8 @@ pub(crate) struct UnsyncedAppend {
     /// The last index of the raft log, including this append.
     pub(crate) last_index: u64,
     pub(crate) since: Duration,
-    /// The append contains a new term, a vote or a snapshot. Responses to peers are held until it is on disk.
+    /// The append contains a new term, a vote, a snapshot, or the commit index that removes the only other voter.
+    /// Messages to peers are held until it is on disk.
     pub(crate) blocks_messages: bool,
     pub(crate) has_entries: bool,
     /// Whether this append overwrites entries of earlier appends.

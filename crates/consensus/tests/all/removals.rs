@@ -180,6 +180,45 @@ fn members_change_only_when_the_disk_knows_that_the_change_is_committed() {
     assert_eq!(group.at(1).texts(), ["behind"]);
 }
 
+/// Lets leader 1 commit `change` while its disk hangs. Returns the change's index.
+fn commit_with_hanging_disk(group: &mut Group, change: &ConfChange) -> u64 {
+    assert!(group.at(1).node.propose_conf_change(change).unwrap());
+    let index = group.at(1).node.last_index();
+    group.run_holding(|message| message.to() == 1);
+    group.at(1).disk_works = false;
+    group.wire.extend(group.held.drain(..));
+    group.run();
+    assert_eq!(group.at(1).node.commit(), index);
+    index
+}
+
+#[test]
+fn the_other_of_two_voters_learns_of_its_removal_after_the_leader_has_stored_the_commit() {
+    let mut group = Group::led_by(1, &[1, 2]);
+    let index = commit_with_hanging_disk(&mut group, &remove(2));
+    // Heartbeats and ReadIndex responses also carry the commit index.
+    group.tick(1);
+    group.at(2).node.read_index().unwrap();
+    group.run();
+    assert!(group.at(2).node.commit() < index);
+    group.at(1).persist();
+    group.run();
+    assert_eq!(group.at(1).node.conf_state().voters, [1]);
+    assert_eq!(group.at(2).node.conf_state().voters, [1]);
+}
+
+#[test]
+fn other_membership_changes_are_announced_before_the_leader_has_stored_the_commit() {
+    let addition = ConfChange { kind: ConfChangeKind::AddNode, ..remove(3) };
+    let cases: [(&[u64], _); 4] =
+        [(&[1, 2], remove(1)), (&[1, 2], remove(9)), (&[1, 2], addition), (&[1, 2, 3], remove(2))];
+    for (voters, change) in cases {
+        let mut group = Group::led_by(1, voters);
+        let index = commit_with_hanging_disk(&mut group, &change);
+        assert_eq!(group.at(2).node.commit(), index, "{voters:?}, {change:?}");
+    }
+}
+
 #[test]
 fn an_idle_member_writes_its_commit_index_once() {
     let mut group = Group::led_by(1, &[1, 2, 3]);

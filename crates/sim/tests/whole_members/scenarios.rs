@@ -71,6 +71,32 @@ fn a_forced_cluster_continues_after_the_removed_leader_of_two_takes_the_quorum()
 }
 
 #[test]
+fn the_leader_of_two_recovers_from_a_crash_just_after_committing_the_removal_of_its_follower() {
+    run(2, ROUND_TRIP_150_MS, 1, |cluster, _| {
+        let leader = cluster.leader().unwrap().member.state.member_id;
+        let at = leader as usize - 1;
+        let index = cluster.leader().unwrap().member.node().last_index() + 1;
+        let id = cluster.world.next_request(1);
+        let kind = ConfChangeKind::RemoveNode;
+        let change = ConfChange { id, kind, node_id: 3 - leader, context: Bytes::new() };
+        cluster.leader().unwrap().reconfigure(change, &cluster.world);
+        cluster.eventually("the removal is not logged", |cluster| {
+            cluster.leader().unwrap().member.logged() >= index
+        });
+        cluster.hosts[at].delays.log = HANGS;
+        cluster.eventually("the removal is not committed", |cluster| {
+            cluster.leader().unwrap().member.node().commit() >= index
+        });
+        cluster.run_for(3 * cluster.world.round_trip());
+        assert!(cluster.hosts[at].up.as_ref().unwrap().member.applied() < index);
+        cluster.hosts[at].crash(POWER_CUT, &cluster.world);
+        // A graceful stop would write the removal to the follower's database, if it had been applied.
+        cluster.hosts[1 - at].up.take().unwrap().member.stop().unwrap();
+        cluster.hosts[1 - at].crash(KILL, &cluster.world);
+    });
+}
+
+#[test]
 fn a_watch_resumes_if_enabling_authentication_closes_its_stream_with_queued_events() {
     run(1, LOOPBACK, 1, |cluster, rng| {
         for kind in [Kind::Watch; 20] {
