@@ -61,6 +61,8 @@ pub(crate) enum Exemption {
     SlowResponseCanceled,
     /// A compaction cancels a watcher that is only a few revisions behind, because its queue is full.
     ShortWatchQueue,
+    /// A watch is canceled because its member has installed a snapshot whose sender had compacted the next events.
+    WatchCompactedBySnapshot,
     /// An event lacks its previous value, which a compaction has removed.
     CompactedPreviousValue,
     /// An Unlock that was delayed on its way to a member releases a later lock with the same lease.
@@ -115,6 +117,7 @@ const TABLE: &[Row] = &[
     (Exemption::AbortedRangeStream, "LIMITS.md#a-watch-read-or-snapshot-fails", 2),
     (Exemption::SlowResponseCanceled, "LIMITS.md#a-watch-read-or-snapshot-fails", 2),
     (Exemption::ShortWatchQueue, "LIMITS.md#a-watch-read-or-snapshot-fails", 2),
+    (Exemption::WatchCompactedBySnapshot, "FAILOVER.md#leader-failure", 2),
     (
         Exemption::CompactedPreviousValue,
         "decisions/0033-clusters-are-simulated-in-one-thread.md#limits-shared-with-etcd",

@@ -383,17 +383,20 @@ impl<'a> Follower<'a> {
             return watcher.next - i64::from(self.client.is_proxied());
         };
         if !self.client.is_proxied() {
+            let queued = watcher.next + QUEUED_REVISIONS;
+            if queued < compacted {
+                return queued;
+            }
             // As in etcd, a snapshot lacks the events that its sender has compacted.
             let installed = world.machines[self.stream.place.machine].snapshot_at.get();
             let compacted_at = |at| history.model.states_since(history.index_at(at))[0].compacted;
-            if installed.is_some_and(|at| self.opened <= at && compacted <= compacted_at(at)) {
-                return watcher.next;
-            }
+            let lacks_events =
+                installed.is_some_and(|at| self.opened <= at && compacted <= compacted_at(at));
             // Queued responses arrive before the cancellation, so the queue never held more than the client has received.
             let is_full =
                 world.settings.budgets.limit.is_some() || self.received_bytes >= QUEUED_BYTES;
-            let queued = watcher.next + QUEUED_REVISIONS;
-            let is_exempt = queued >= compacted && Exemption::ShortWatchQueue.covers(is_full);
+            let is_exempt = Exemption::WatchCompactedBySnapshot.covers(lacks_events)
+                || Exemption::ShortWatchQueue.covers(is_full);
             return if is_exempt { watcher.next } else { queued };
         }
         // The proxy resumes at the last revision that it knows the watcher to have reached.
