@@ -157,6 +157,15 @@ pub(crate) struct SentRenewal {
     changes: u64,
 }
 
+/// What a linearizable read must include.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SentRead {
+    /// The last entry that any member had applied. A serializable read could have shown it.
+    index: u64,
+    /// The highest revision that any client had seen.
+    revision: i64,
+}
+
 impl Checks {
     /// Checks that no other member was elected in `term`.
     pub(crate) fn elected(&mut self, id: u64, term: u64) {
@@ -306,10 +315,18 @@ impl Checks {
         self.outcome.responses += 1;
     }
 
-    /// Checks that a read served at `revision` is not stale. `must_see` is the highest revision that any client had
-    /// seen when the read started.
-    pub(crate) fn read(&mut self, id: u64, must_see: i64, revision: i64) {
-        assert!(revision >= must_see, "a read is stale: member {id}, {revision} after {must_see}");
+    /// Records that a client sends a linearizable read.
+    pub(crate) fn send_read(&self) -> SentRead {
+        let index = self.effects.last_key_value().map_or(0, |(index, _)| *index);
+        SentRead { index, revision: self.seen }
+    }
+
+    /// Checks that a read is not stale, which member `id` has served after applying `index`.
+    pub(crate) fn read(&mut self, id: u64, sent: SentRead, index: u64, revision: i64) {
+        assert!(
+            index >= sent.index && revision >= sent.revision,
+            "a read is stale: member {id}, index {index} and revision {revision} after {sent:?}"
+        );
         self.seen = self.seen.max(revision);
         self.outcome.reads += 1;
     }

@@ -85,11 +85,12 @@ impl Running {
     pub(crate) fn read(&self, world: &World) {
         let member = Arc::clone(&self.member.state);
         let observer = world.observer.clone();
-        let must_see = world.checks().seen;
+        let sent = world.checks().send_read();
         self.tasks.spawn_local(async move {
             if member.wait_for_linearizable_read().await.is_ok() {
+                let index = member.raft.log_position().applied;
                 let revision = member.reader.current_revision();
-                observer.checks.borrow_mut().read(member.member_id, must_see, revision);
+                observer.checks.borrow_mut().read(member.member_id, sent, index, revision);
             }
         });
     }

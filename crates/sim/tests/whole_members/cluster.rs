@@ -26,6 +26,7 @@ const LIVES_ON: u64 = 40;
 /// Old messages reach a new process for this many steps, plus a round trip.
 const OLD_MESSAGE_STEPS: u64 = 12;
 const WATCHES_MAX: usize = 6;
+const BURST_MAX: u64 = 20;
 /// The delay of a disk that hangs until it is repaired.
 pub(crate) const HANGS: Duration = Duration::from_hours(1);
 
@@ -236,6 +237,12 @@ impl<'r> Cluster<'r> {
                 let most = rng.pick(&[5, 50, 300]);
                 host.disk.crash_after(rng.below_u64(most));
             }
+            Kind::Restart if host.up.is_some() => {
+                host.crash(0, world);
+                host.start(world);
+                self.repeat_old_messages(at, &mut rng);
+            }
+            Kind::Burst => self.burst(&mut rng),
             Kind::DiskFault => disk_fault(host, &mut rng, world),
             Kind::RepairDisks => host.repair_disks(),
             Kind::Start => {
@@ -274,6 +281,23 @@ impl<'r> Cluster<'r> {
             }
         }
         self.drop_watches();
+    }
+
+    fn burst(&mut self, rng: &mut Rng) {
+        let Some(before) = self.leader().map(|up| up.member.state.reader.current_revision()) else {
+            return;
+        };
+        let puts = 1 + rng.below_u64(BURST_MAX);
+        for _ in 0..puts {
+            let key = requests::any_key(rng);
+            let put = Some(requests::put_of(key, rng));
+            self.propose_as_root(pb::InternalRaftRequest { put, ..Default::default() });
+        }
+        if rng.chance(30) {
+            let revision = before + rng.below_u64(puts) as i64;
+            let compaction = Some(pb::CompactionRequest { revision, physical: false });
+            self.propose_as_root(pb::InternalRaftRequest { compaction, ..Default::default() });
+        }
     }
 
     fn disturb_leader(&mut self, kind: Kind, rng: &mut Rng) {

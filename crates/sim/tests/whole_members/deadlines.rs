@@ -345,10 +345,11 @@ async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
         if let Some(revision) = bounds.check("write", write).await? {
             bounds.observer.checks.borrow_mut().answered(0, revision);
         }
-        let must_see = bounds.observer.checks.borrow().seen;
+        let sent = bounds.observer.checks.borrow().send_read();
         if bounds.check("read", member.wait_for_linearizable_read()).await?.is_some() {
+            let index = member.raft.log_position().applied;
             let revision = member.reader.current_revision();
-            bounds.observer.checks.borrow_mut().read(member.member_id, must_see, revision);
+            bounds.observer.checks.borrow_mut().read(member.member_id, sent, index, revision);
         }
         sleep(2 * member.config.heartbeat_interval).await;
     }

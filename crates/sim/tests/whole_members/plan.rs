@@ -19,6 +19,8 @@ pub(crate) struct Action {
 pub(crate) enum Kind {
     /// A client proposes a request.
     Propose,
+    /// The leader gets a burst of valid puts, which fills the streams of slow watchers. A compaction may follow.
+    Burst,
     /// Users and roles are created, and authentication is enabled.
     EnableAuth,
     /// A linearizable read.
@@ -35,6 +37,8 @@ pub(crate) enum Kind {
     Crash,
     /// The disk fails at one of its next operations.
     CrashSoon,
+    /// The process is killed and started again at once, while messages for it are still in flight.
+    Restart,
     /// The WAL disk or the database disk becomes slow, hung or full.
     DiskFault,
     RepairDisks,
@@ -61,8 +65,9 @@ pub(crate) enum Kind {
 }
 
 /// Each kind with its default weight.
-const SHARES: [(Kind, u64); 21] = [
+const SHARES: [(Kind, u64); 23] = [
     (Kind::Propose, 300),
+    (Kind::Burst, 10),
     (Kind::EnableAuth, 3),
     (Kind::Read, 40),
     (Kind::Renew, 30),
@@ -72,6 +77,7 @@ const SHARES: [(Kind, u64); 21] = [
     (Kind::Defragment, 4),
     (Kind::Crash, 6),
     (Kind::CrashSoon, 6),
+    (Kind::Restart, 4),
     (Kind::DiskFault, 6),
     (Kind::RepairDisks, 12),
     (Kind::Start, 25),

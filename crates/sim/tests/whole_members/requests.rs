@@ -38,7 +38,7 @@ pub(crate) fn any_end(rng: &mut Rng) -> Bytes {
     }
 }
 
-fn put_of(key: Bytes, rng: &mut Rng) -> pb::PutRequest {
+pub(crate) fn put_of(key: Bytes, rng: &mut Rng) -> pb::PutRequest {
     let letter = b'a' + rng.below(26) as u8;
     let length = rng.pick(&[1, 10, 100, 300]);
     pb::PutRequest {
