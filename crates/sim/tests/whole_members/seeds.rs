@@ -20,8 +20,8 @@ pub(crate) fn are_fixed() -> bool {
     ["ETCHED_SEED", "ETCHED_SIM_SECONDS", "ETCHED_SIM_SEEDS"].map(number) == [None; 3]
 }
 
-/// Returns the seeds to run. The fixed seeds are those from 1 to `count`, followed by `extra`.
-pub(crate) fn selected(count: u64, extra: &'static [u64]) -> impl Iterator<Item = u64> + Send {
+/// Returns the seeds to run. The fixed seeds are those from 1 to `count`.
+pub(crate) fn selected(count: u64) -> impl Iterator<Item = u64> + Send {
     let began = Instant::now();
     let seconds = number("ETCHED_SIM_SECONDS");
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -30,10 +30,7 @@ pub(crate) fn selected(count: u64, extra: &'static [u64]) -> impl Iterator<Item 
         (None, Some(_)) => now.as_nanos() as u64..=u64::MAX,
         (None, None) => 1..=number("ETCHED_SIM_SEEDS").unwrap_or(count),
     };
-    let extra = if are_fixed() { extra } else { &[] };
-    seeds
-        .take_while(move |_| seconds.is_none_or(|most| began.elapsed().as_secs() < most))
-        .chain(extra.iter().copied())
+    seeds.take_while(move |_| seconds.is_none_or(|most| began.elapsed().as_secs() < most))
 }
 
 /// Calls `run` for each seed, with one thread for each processor, and passes the results to `collect`.

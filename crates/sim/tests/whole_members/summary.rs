@@ -31,7 +31,7 @@ pub(crate) fn simulate<T: Send>(
 ) -> u64 {
     let mut summary = Summary::new(name, rare);
     let run = |seed| (run(seed), take(rare));
-    seeds::run_in_parallel(seeds::selected(fixed_seeds, &[]), run, |(result, counts)| {
+    seeds::run_in_parallel(seeds::selected(fixed_seeds), run, |(result, counts)| {
         summary.add(&counts);
         collect(result);
     });

@@ -112,7 +112,41 @@ fn health_after(error: &str) -> Health {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+    use std::sync::Arc;
+
+    use tokio::task::LocalSet;
+
+    use super::super::{DialOptions, Dialer, KeepAlive};
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_endpoint_ranks_below_a_voter_that_waits_for_an_election() {
+        let silent_ends = RefCell::new(Vec::new());
+        let dialer: Dialer = Box::new(move |_| {
+            let (near, far) = tokio::io::duplex(1 << 16);
+            silent_ends.borrow_mut().push(far);
+            Ok(near)
+        });
+        let dial = Rc::new(DialOptions {
+            tls: etched_tls::Client::new(&Default::default(), false).unwrap(),
+            secure: false,
+            keep_alive: KeepAlive {
+                interval: Duration::ZERO,
+                timeout: TIMEOUT,
+                without_calls: false,
+            },
+            dialer: Some(dialer),
+        });
+        let probing = async {
+            let link = EndpointPool::start("localhost:2379", &dial, &Arc::default());
+            let _open_stream = link.failover.subscribe();
+            sleep(INTERVAL).await;
+            assert!(!probe(Rc::clone(&link)).await);
+            assert!(link.health.get() < health_after(NO_LEADER));
+        };
+        LocalSet::new().run_until(probing).await;
+    }
 
     #[test]
     fn a_learner_ranks_below_a_voter_that_waits_for_an_election() {

@@ -20,7 +20,7 @@ use super::world::World;
 use crate::pipe::Link;
 
 /// A stopping member exits within this time after it has ended a stream of renewals.
-const LINGER: Duration = Duration::from_secs(2);
+pub(super) const LINGER: Duration = Duration::from_secs(2);
 
 pub(super) async fn inject(world: &Rc<World>, fault: Fault, rng: &mut Rng) {
     let machine = target(world, rng);

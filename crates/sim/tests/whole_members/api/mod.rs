@@ -38,46 +38,7 @@ use plan::Plan;
 
 /// Every test run uses the seeds from 1 to this number.
 const FIXED_SEEDS: u64 = 4;
-/// Every test run also uses these seeds, which find the bugs of `xtask/bugs/bugs.toml` that need rare timing. Their plans
-/// are not widened, so a change to the generated requests keeps them valid. After a change to the other workloads,
-/// `cargo xtask bugs` reports new seeds.
-const BUG_SEEDS: [u64; 34] = [
-    6_632_605,
-    14_067_007,
-    57_317_350,
-    97_472_252,
-    111_204_024,
-    114_866_116,
-    131_270_677,
-    134_738_273,
-    136_624_131,
-    157_159_245,
-    171_396_755,
-    173_488_243,
-    271_081_063,
-    351_194_337,
-    395_633_632,
-    432_054_385,
-    437_994_392,
-    468_913_829,
-    475_263_416,
-    497_626_892,
-    552_249_217,
-    623_361_895,
-    651_775_165,
-    669_394_585,
-    738_243_172,
-    749_000_636,
-    750_963_122,
-    770_500_397,
-    824_895_398,
-    839_951_835,
-    888_968_057,
-    908_355_081,
-    922_099_237,
-    940_702_022,
-];
-/// A scenario must reach its situation with one of the seeds from 1 to this number.
+/// A scenario must reach its situation with the seeds from 1 to this number.
 const SCENARIO_SEEDS_MAX: u64 = 20;
 /// Tells a child process which actions of its seed to run, as a JSON list of their numbers.
 const ACTIONS: &str = "ETCHED_SIM_ACTIONS";
@@ -93,16 +54,17 @@ const REAL_TIME_MAX: Duration = Duration::from_secs(600);
 /// Event counts by name. The entry `trace` holds a checksum of the whole run.
 type Outcome = crate::exemptions::Counts;
 
+/// The name of a scenario, the counter that shows its situation, and the total that this counter must reach.
+type Goal = (&'static str, &'static str, u64);
+
 /// One kind of run.
 struct Profile {
     name: &'static str,
     /// The test that runs this profile, also in a child process.
     test: &'static str,
     fixed_seeds: u64,
-    bug_seeds: &'static [u64],
     plan: fn(u64) -> Plan,
-    /// Returns the name of each scenario, and the counter that shows its situation.
-    scenarios: fn() -> Vec<(&'static str, &'static str)>,
+    scenarios: fn() -> Vec<Goal>,
     plan_of_scenario: fn(&str, u64) -> Plan,
     branches: &'static [&'static str],
 }
@@ -111,8 +73,7 @@ const CLIENTS: Profile = Profile {
     name: "clients",
     test: "api::simulated_clients_get_what_is_promised",
     fixed_seeds: FIXED_SEEDS,
-    bug_seeds: &BUG_SEEDS,
-    plan: |seed| if BUG_SEEDS.contains(&seed) { Plan::new(seed) } else { Plan::new(seed).widen() },
+    plan: |seed| Plan::new(seed).widen(),
     scenarios: scenarios::all,
     plan_of_scenario: scenarios::plan,
     branches: branches::CLIENTS,
@@ -122,7 +83,6 @@ const OPERATORS: Profile = Profile {
     name: "operators",
     test: "api::simulated_operators_lose_nothing",
     fixed_seeds: operator::FIXED_SEEDS,
-    bug_seeds: &[],
     plan: operator::plan,
     scenarios: operator::scenarios::all,
     plan_of_scenario: operator::scenarios::plan,
@@ -205,12 +165,17 @@ fn run_here(case: Case<'_>, actions: &[usize]) {
     println!("{OUTCOME}{}", serde_json::to_string(&outcome).expect("numbers"));
 }
 
-/// Returns the outcome of the first run that reaches the situation of a scenario.
-fn run_until_reached(profile: &'static Profile, name: &str, counter: &str) -> Outcome {
-    let case = |seed| Case { profile, seed, scenario: Some(name) };
-    let mut outcomes = (1..=SCENARIO_SEEDS_MAX).map(case).map(run);
-    let reached = outcomes.find(|outcome| outcome.get(counter) > Some(&0));
-    reached.unwrap_or_else(|| panic!("the scenario {name} never has any {counter}"))
+/// Runs a scenario until it has reached its situation often enough. Returns the outcome of the last run.
+fn run_until_reached(profile: &'static Profile, (name, counter, least): Goal) -> Outcome {
+    let mut occurrences = 0;
+    for seed in 1..=SCENARIO_SEEDS_MAX {
+        let outcome = run(Case { profile, seed, scenario: Some(name) });
+        occurrences += outcome.get(counter).copied().unwrap_or_default();
+        if occurrences >= least {
+            return outcome;
+        }
+    }
+    panic!("the scenario {name} has only {occurrences} {counter}")
 }
 
 /// Runs the selected seeds, and returns the sums of their counters. A child process runs one seed, and returns `None`.
@@ -230,14 +195,11 @@ fn simulate(profile: &'static Profile) -> Option<Outcome> {
             *all.entry(name).or_default() += count;
         }
     };
-    let seeds = seeds::selected(profile.fixed_seeds, profile.bug_seeds);
+    let seeds = seeds::selected(profile.fixed_seeds);
     seeds::run_in_parallel(seeds, |seed| run(case(seed)), &mut add);
     if seeds::are_fixed() {
         let scenarios = (profile.scenarios)();
-        let run_scenario = |number: u64| {
-            let (name, counter) = scenarios[number as usize];
-            run_until_reached(profile, name, counter)
-        };
+        let run_scenario = |number: u64| run_until_reached(profile, scenarios[number as usize]);
         seeds::run_in_parallel(0..scenarios.len() as u64, run_scenario, add);
     }
     summary.finish();
@@ -307,7 +269,7 @@ fn check_enough_happens(all: &Outcome) {
 #[test]
 fn one_seed_gives_one_run_of_the_whole_server() {
     for profile in [&CLIENTS, &OPERATORS] {
-        for seed in seeds::selected(1, &[]) {
+        for seed in seeds::selected(1) {
             let case = Case { profile, seed, scenario: None };
             assert_eq!(run(case), run(case), "{}: ETCHED_SEED={seed}", profile.name);
         }

@@ -11,6 +11,7 @@ use etched_member::state::config::{Config, Feature};
 use etched_member::state::gate::Gate;
 use etched_system::Budgets;
 
+use super::client::Style;
 use super::operator::{self, Procedure};
 use super::workloads::generated::Subject;
 
@@ -140,8 +141,17 @@ pub(super) struct Settings {
     /// Compactions spare the revisions of this last period.
     pub(super) retention: Duration,
     pub(super) proxy: Option<ProxySettings>,
+    /// A scenario can give all clients the same habits.
+    pub(super) habits: Option<ClientHabits>,
     /// If set, the actions are an operator's procedures.
     pub(super) operator: Option<operator::Habits>,
+}
+
+/// Such a client has the victim as its first endpoint, sets no deadline and does not require a leader.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClientHabits {
+    pub(super) style: Style,
+    pub(super) endpoints: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -288,6 +298,7 @@ fn settings(seed: u64, rng: &mut Rng) -> Settings {
         },
         has_bursts: focus == Focus::Watches && rng.chance(25),
         proxy,
+        habits: None,
         operator: None,
     }
 }

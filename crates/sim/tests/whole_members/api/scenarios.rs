@@ -1,7 +1,7 @@
 //! Situations that are too rare for a few seeds, written out as settings, faults and clients.
 //!
-//! A seed still chooses the habits of the clients. Each scenario names a counter that shows its situation, and runs with
-//! one seed after another until the counter rises. A change that puts the situation out of reach therefore fails.
+//! A seed still chooses what the clients do. Each scenario names a counter that shows its situation, and runs with
+//! one seed after another until the counter is high enough. A change that puts the situation out of reach therefore fails.
 
 use std::time::Duration;
 
@@ -9,31 +9,47 @@ use etched_fuzz::Rng;
 use etched_member::state::gate::Gate;
 use etched_system::Budgets;
 
-use super::plan::{Action, Auth, FAR, Fault, Kind, Plan, Workload};
+use super::Goal;
+use super::client::Style;
+use super::plan::{Action, Auth, ClientHabits, FAR, Fault, Kind, Plan, ProxySettings, Workload};
 use super::workloads::generated::Subject;
 
 /// The machine that faults hit, and that most clients use first.
 const VICTIM: usize = 1;
+const OTHER: usize = 0;
 
-/// The name, the counter that must rise, and the function that writes the plan.
-type Scenario = (&'static str, &'static str, fn(&mut Script));
+/// The name, the counter, the total that it must reach, and the function that writes the plan.
+type Scenario = (&'static str, &'static str, u64, fn(&mut Script));
 
-const SCENARIOS: [Scenario; 10] = [
-    ("contention", "races", contention),
-    ("distant-locks", "calls overtaken by a change of rights", distant_locks),
-    ("short-watch-queues", "ShortWatchQueue", short_watch_queues),
-    ("repeated-hangs", "logins during a repeated hang", repeated_hangs),
-    ("isolated-sessions", "sessions at an isolated member", isolated_sessions),
-    ("thawed-candidate", "members frozen without a leader", thawed_candidate),
-    ("restart-before-promotion", "PromotionWithLostToken", restart_before_promotion),
-    ("all-stop-at-once", "failed transfers", all_stop_at_once),
-    ("calls-after-snapshot", "calls before a leader is known", calls_after_snapshot),
-    ("refusal-at-isolated-leader", "renewals refused in isolation", refusal_at_isolated_leader),
+const SCENARIOS: &[Scenario] = &[
+    ("contention", "races", 1, contention),
+    ("distant-locks", "calls overtaken by a change of rights", 1, distant_locks),
+    ("short-watch-queues", "ShortWatchQueue", 1, short_watch_queues),
+    ("repeated-hangs", "logins during a repeated hang", 1, repeated_hangs),
+    ("isolated-sessions", "sessions at an isolated member", 1, isolated_sessions),
+    ("thawed-candidate", "members frozen without a leader", 1, thawed_candidate),
+    ("restart-before-promotion", "PromotionWithLostToken", 1, restart_before_promotion),
+    ("all-stop-at-once", "failed transfers", 1, all_stop_at_once),
+    ("calls-after-snapshot", "calls before a leader is known", 1, calls_after_snapshot),
+    ("refusal-at-isolated-leader", "renewals refused in isolation", 1, refusal_at_isolated_leader),
+    ("lock-repeated-elsewhere", "wins with a shared key", 1, lock_repeated_elsewhere),
+    ("lock-abandoned-at-turn", "repeated calls abandoned at their turn", 1, lock_abandoned_at_turn),
+    ("half-closed-unlocks", "half-closed Unlocks", 1, half_closed_unlocks),
+    ("observed-succession", "leaders older than the last value", 1, observed_succession),
+    ("tokens-across-snapshot", "tokens kept across a snapshot", 1, tokens_across_snapshot),
+    ("unseen-password-change", "grants after an unseen password change", 1, unseen_password_change),
+    ("slow-stop", "renewals late in a stop", 1, slow_stop),
+    ("renewals-during-stop", "single renewals during a stop", 1, renewals_during_stop),
+    ("logins-during-isolation", "calls with a new token redirected", 1, logins_during_isolation),
+    ("distant-sessions", "renewals with a new token redirected", 1, distant_sessions),
+    ("isolated-watches", "watches moved from an isolated member", 1, isolated_watches),
+    ("json-during-exile", "JSON calls that outwait an exile", 1, json_during_exile),
+    ("proxy-and-hung-disk", "proxied calls that avoid a hung disk", 1, proxy_and_hung_disk),
+    ("proxy-and-denial", "shared watches denied", 2, proxy_and_denial),
 ];
 
-/// Returns the name of each scenario, and the counter that must rise.
-pub(super) fn all() -> Vec<(&'static str, &'static str)> {
-    SCENARIOS.iter().map(|(name, counter, _)| (*name, *counter)).collect()
+pub(super) fn all() -> Vec<Goal> {
+    SCENARIOS.iter().map(|(name, counter, least, _)| (*name, *counter, *least)).collect()
 }
 
 /// Generated requests and races, with users and without faults.
@@ -104,10 +120,9 @@ fn all_stop_at_once(script: &mut Script) {
 
 /// Clients keep calling a member that returns from a partition and needs a snapshot.
 fn calls_after_snapshot(script: &mut Script) {
+    script.force_snapshots();
     let settings = &mut script.plan.settings;
     settings.auth = Auth::Off;
-    settings.config.snapshot_catch_up_entries = 2;
-    settings.set_gate(Gate::KeepLogForAbsentMembers, false);
     settings.set_gate(Gate::RedirectClients, false);
     script.clients(0, 1, Workload::Pulse);
     script.clients(0, 12, Workload::QuietWatch);
@@ -122,6 +137,126 @@ fn refusal_at_isolated_leader(script: &mut Script) {
     script.clients(9, 12, Workload::Lease);
     script.clients(11, 1, Workload::EnableAuth);
     script.fault(12, Fault::Isolate, 12);
+}
+
+/// Clients give up on a Lock, and win at another member while the first one still cleans up.
+fn lock_repeated_elsewhere(script: &mut Script) {
+    script.plan.settings.auth = Auth::Off;
+    script.plan.settings.peer_latency = FAR;
+    script.habits(Style::Go, 3);
+    script.clients(0, 16, Workload::OwnLock);
+}
+
+/// Clients repeat their Locks at once, and give up just when the holder releases the lock.
+fn lock_abandoned_at_turn(script: &mut Script) {
+    script.plan.settings.auth = Auth::Off;
+    script.plan.settings.peer_latency = Duration::from_millis(25);
+    script.clients(0, 8, Workload::Lock);
+    script.clients(10, 8, Workload::Lock);
+}
+
+/// Some JSON clients close their side of the connection as soon as they have sent an Unlock.
+fn half_closed_unlocks(script: &mut Script) {
+    script.clients(0, 10, Workload::OwnLock);
+}
+
+/// A leader proclaims a value and resigns, so the next leader's key is older than the last observed value.
+fn observed_succession(script: &mut Script) {
+    script.clients(0, 2, Workload::Observe);
+    script.clients(0, 4, Workload::Campaign);
+}
+
+/// Clients log in at a distant member, which later restarts on a snapshot.
+fn tokens_across_snapshot(script: &mut Script) {
+    script.force_snapshots();
+    script.plan.settings.peer_latency = FAR;
+    script.clients(0, 1, Workload::Pulse);
+    script.clients(0, 6, Workload::Keys);
+    script.fault(4, Fault::Isolate, 6);
+}
+
+/// The guest's password changes while a follower applies nothing.
+fn unseen_password_change(script: &mut Script) {
+    script.plan.settings.set_gate(Gate::RedirectClients, false);
+    script.lead(OTHER);
+    script.clients(8, 32, Workload::Guest);
+    script.fault(11, Fault::HangApply, 3);
+    script.clients(11, 8, Workload::ChangeRights);
+}
+
+/// Stalled connections prolong a stop, while other clients renew their leases at that member.
+fn slow_stop(script: &mut Script) {
+    script.habits(Style::Go, 1);
+    script.clients(0, 4, Workload::Watch);
+    script.fault(2, Fault::StallConnections, 12);
+    script.clients(5, 6, Workload::Lease);
+    script.fault(6, Fault::Stop, 10);
+}
+
+/// A follower is stopped while it forwards renewals to a distant leader.
+fn renewals_during_stop(script: &mut Script) {
+    script.plan.settings.auth = Auth::Off;
+    script.plan.settings.peer_latency = FAR;
+    script.habits(Style::Plain, 1);
+    script.lead(OTHER);
+    script.clients(10, 16, Workload::Lease);
+    script.fault(11, Fault::Stop, 2);
+}
+
+/// Clients log in at the working members, and bring their new tokens to an isolated one.
+fn logins_during_isolation(script: &mut Script) {
+    script.plan.settings.set_gate(Gate::RedirectClients, true);
+    script.fault(3, Fault::Isolate, 20);
+    script.clients(9, 8, Workload::Keys);
+}
+
+/// Without `RedirectClients`, sessions with slow logins must still get away from an isolated member.
+fn distant_sessions(script: &mut Script) {
+    script.plan.settings.set_gate(Gate::RedirectClients, false);
+    script.plan.settings.peer_latency = FAR;
+    script.habits(Style::Go, 2);
+    script.lead(VICTIM + 1);
+    // A client that waits for a lock makes no other calls, which would change the order of its endpoints.
+    script.clients(10, 24, Workload::Lock);
+    script.fault(13, Fault::Isolate, 16);
+}
+
+/// Watches with progress notifications are at a member when it loses its quorum.
+fn isolated_watches(script: &mut Script) {
+    script.plan.settings.auth = Auth::Off;
+    script.plan.settings.set_gate(Gate::RedirectClients, true);
+    script.habits(Style::Go, 3);
+    script.clients(0, 1, Workload::Pulse);
+    script.clients(0, 12, Workload::Watch);
+    script.fault(3, Fault::Isolate, 20);
+}
+
+/// JSON clients without a deadline call a member that cannot rejoin for longer than the request timeout.
+fn json_during_exile(script: &mut Script) {
+    script.plan.settings.auth = Auth::Off;
+    script.plan.settings.set_gate(Gate::HideUnjoinedMember, false);
+    script.habits(Style::Json, 1);
+    script.fault(3, Fault::Exile, 15);
+    script.clients(4, 3, Workload::Keys);
+}
+
+/// The proxy's probes find a follower that applies nothing.
+fn proxy_and_hung_disk(script: &mut Script) {
+    script.plan.settings.set_gate(Gate::RedirectClients, false);
+    script.add_proxy();
+    script.lead(OTHER);
+    script.clients(0, 1, Workload::Pulse);
+    script.fault(10, Fault::HangApply, 18);
+    script.clients(17, 8, Workload::Keys);
+}
+
+/// The server cancels the only watch of one of the proxy's shared streams. A client cannot see whether the proxy has
+/// combined its watchers yet, so one denial is not enough.
+fn proxy_and_denial(script: &mut Script) {
+    script.add_proxy();
+    script.clients(0, 1, Workload::Pulse);
+    script.clients(0, 6, Workload::GuestWatch);
+    script.clients(4, 3, Workload::ChangeRights);
 }
 
 /// A plan that is being written. Times are in seconds.
@@ -143,6 +278,33 @@ impl Script {
     fn fault(&mut self, at: u64, fault: Fault, time: u64) {
         self.plan.settings.faults.push(fault);
         self.add(at, Kind::FaultAt(fault, VICTIM, Duration::from_secs(time)));
+    }
+
+    fn habits(&mut self, style: Style, endpoints: usize) {
+        self.plan.settings.habits = Some(ClientHabits { style, endpoints });
+    }
+
+    /// Makes `machine` the leader. The checks count this as a fault until the tenth second.
+    fn lead(&mut self, machine: usize) {
+        self.add(1, Kind::FaultAt(Fault::MoveLeader, machine, Duration::from_secs(1)));
+    }
+
+    /// Makes a member need a snapshot after a short absence.
+    fn force_snapshots(&mut self) {
+        let settings = &mut self.plan.settings;
+        settings.config.snapshot_catch_up_entries = 2;
+        settings.set_gate(Gate::KeepLogForAbsentMembers, false);
+    }
+
+    /// Sends all gRPC clients through a proxy that knows every member.
+    fn add_proxy(&mut self) {
+        self.plan.settings.proxy = Some(ProxySettings {
+            share: 100,
+            endpoints: self.plan.settings.size,
+            latency: Duration::from_millis(1),
+            sync_interval: Duration::ZERO,
+            ordering: false,
+        });
     }
 }
 

@@ -69,7 +69,7 @@ impl Attempt<'_> {
         M::decode(self.request.clone()).expect("the request of this method")
     }
 
-    fn is(&self, rpc: &Rpc) -> bool {
+    pub(super) fn is(&self, rpc: &Rpc) -> bool {
         self.rpc.name == rpc.name
     }
 }

@@ -9,6 +9,7 @@ mod grpc;
 mod json;
 mod promises;
 pub(super) mod rpc;
+mod situations;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -142,6 +143,11 @@ impl Client {
 
     fn with_style(world: &Rc<World>, user: &'static str, style: Style, rng: &mut Rng) -> Rc<Self> {
         let size = world.machines.len();
+        if let Some((habits, first)) = world.settings.habits.zip(world.settings.victim) {
+            let endpoints = (first..first + habits.endpoints).map(|number| number % size).collect();
+            let client = Self::new(world, user, habits.style, endpoints, rng);
+            return Rc::new(Self { deadline: None, ..client });
+        }
         let any = rng.below(size);
         let first = world.settings.victim.filter(|_| rng.chance(40)).unwrap_or(any);
         let count = rng.pick(&[1, 2, size, size]).min(size);
@@ -390,31 +396,6 @@ impl Client {
         result
     }
 
-    /// Counts the situations that scenarios aim for.
-    fn count_rare_attempt(&self, attempt: &Attempt<'_>, error: Option<&Status>) {
-        let world = &self.world;
-        let is_overtaken = error.is_some_and(|status| is(status, Error::AuthOldRevision));
-        world.count("calls overtaken by a change of rights", usize::from(is_overtaken));
-        if attempt.rpc.name == rpc::AUTHENTICATE.name {
-            let mut hangs = world.liveness.since(attempt.began);
-            hangs.retain(|it| it.is_of_disk() && it.machine == Some(attempt.place.machine));
-            let is_hanging = hangs.iter().any(|it| attempt.began < it.until);
-            world
-                .count("logins during a repeated hang", usize::from(hangs.len() > 1 && is_hanging));
-        }
-    }
-
-    /// Counts a call that requires a leader, at a member that has installed a snapshot and knows no leader yet.
-    fn count_call_after_snapshot(&self, place: Place) {
-        let Some(machine) = self.world.machines.get(place.machine) else { return };
-        let is_early = self.requires_leader
-            && machine.snapshot_at.get().is_some_and(|at| at.elapsed() < PROMPT)
-            && machine.api().is_some_and(|api| api.member.leader().is_none());
-        if is_early {
-            self.world.count("calls before a leader is known", 1);
-        }
-    }
-
     /// Whether a call that starts now must be rejected because of its token. This is checked only for the guest,
     /// because only the guest restricts itself to calls with that guarantee.
     fn is_invalid(&self, rpc: &Rpc, token: Option<&Token>) -> bool {
@@ -528,6 +509,7 @@ impl Client {
             None => self.check_success(&attempt),
             Some(status) => self.check_failure(&attempt, status),
         }
+        self.count_rare_attempt(&attempt, error);
     }
 }
 

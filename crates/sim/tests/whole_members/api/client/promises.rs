@@ -46,12 +46,13 @@ impl Client {
         }
         let is_spared =
             !places.is_empty() && places.iter().all(|place| liveness.spares(place.machine, began));
-        let is_steered = || {
-            let lacks_leader = error.is_some_and(|error| is(error, Error::NoLeader));
-            !(rpc.is_local || lacks_leader && self.requires_leader)
-                && self.is_steered_since(began, true)
-        };
-        let is_owed = is_spared || is_steered() || self.needs_no_catch_up(rpc, began, places);
+        let lacks_leader = error.is_some_and(|error| is(error, Error::NoLeader));
+        let is_steered = !(rpc.is_local || lacks_leader && self.requires_leader)
+            && self.is_steered_since(began, true);
+        if is_steered {
+            self.count_steered_call(began);
+        }
+        let is_owed = is_spared || is_steered || self.needs_no_catch_up(rpc, began, places);
         self.world.count("calls owed during a fault", usize::from(is_owed));
         self.world.count("calls without a deadline", usize::from(!is_owed));
         is_owed
@@ -62,7 +63,10 @@ impl Client {
     pub(crate) fn is_steered_since(&self, time: Instant, is_redirectable: bool) -> bool {
         let world = &self.world;
         let Some(fault) = world.liveness.lasting(time, STEERING) else { return false };
-        if world.liveness.has_split_vote_since(time) {
+        // A member cannot notice that its disk hangs until it has an entry to write or to apply.
+        let index_at = |time| world.history().index_at(time);
+        let is_unnoticed = fault.is_of_disk() && index_at(time - STEERING) == index_at(fault.began);
+        if is_unnoticed || world.liveness.has_split_vote_since(time) {
             return false;
         }
         if self.is_proxied() {

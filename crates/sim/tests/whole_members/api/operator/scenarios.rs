@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use etched_cluster::initial::ClusterState;
 
+use super::super::Goal;
 use super::super::plan::{FAR, Plan};
 use super::Setup;
 use super::procedures::{self, Procedure};
@@ -59,8 +60,8 @@ const SCENARIOS: [(&str, &str, Setup, Scenario); 6] = [
 ];
 
 /// Returns the name of each scenario, and the counter that must rise.
-pub(in super::super) fn all() -> Vec<(&'static str, &'static str)> {
-    SCENARIOS.iter().map(|(name, counter, ..)| (*name, *counter)).collect()
+pub(in super::super) fn all() -> Vec<Goal> {
+    SCENARIOS.iter().map(|(name, counter, ..)| (*name, *counter, 1)).collect()
 }
 
 pub(in super::super) fn plan(name: &str, seed: u64) -> Plan {

@@ -29,6 +29,9 @@ pub(in super::super) async fn add_users(world: &Rc<World>, rng: &mut Rng) {
         must(client, &rpc::ADD_ROLE, pb::AuthRoleAddRequest { name: name.into() }).await;
         must(client, &rpc::GRANT_ROLE, role_grant(name)).await;
     }
+    // A change to a role must reach each of its users.
+    let shared = pb::AuthUserGrantRoleRequest { user: APP.into(), role: GUEST.into() };
+    must(client, &rpc::GRANT_ROLE, shared).await;
     let everything = Span { key: "a".into(), end: "z".into() };
     must(client, &rpc::GRANT_PERMISSION, permission_grant(APP, everything)).await;
     must(client, &rpc::GRANT_PERMISSION, permission_grant(GUEST, Span::prefix(SECRETS))).await;

@@ -11,8 +11,10 @@ use etched_fuzz::Rng;
 use etched_member::state::gate::Gate;
 use etched_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tonic::Status;
 
-use super::super::client::{APP, Client, Stream, Style, is, rpc};
+use super::super::client::{APP, Client, Place, REFUSED, Stream, Style, is, rpc};
+use super::super::faults::LINGER;
 use super::super::history::{KEYS, SECRETS};
 use super::super::liveness::{Disturbance, STEERING};
 use super::super::machine::Machine;
@@ -24,6 +26,8 @@ use crate::exemptions::Exemption;
 
 /// The pause of Go's client between two streams, and between renewals that get no response.
 const RETRY: Duration = Duration::from_millis(500);
+/// A client reaches its other endpoint after at most this many refused streams.
+const REFUSALS_MAX: u32 = 3;
 /// Ten election timeouts. A Go client with several endpoints keeps such a lease while a single member fails.
 const SAFE_TTL: Duration = Duration::from_secs(10);
 /// Such a lease also survives one login that waits at the failing member for the request timeout.
@@ -60,6 +64,7 @@ impl Session {
             gives_up: rng.chance(25),
             renews_once: client.style != Style::Go || rng.chance(10),
             had_slow_login: Cell::new(false),
+            refusals: Cell::new(0),
         };
         let keepers = (0..count).map(keeper).map(|keeper| Task::spawn(keeper.run())).collect();
         Some(Self { client: Rc::clone(client), id, _keepers: keepers })
@@ -93,6 +98,8 @@ struct Keeper {
     /// Whether each renewal is a call of its own.
     renews_once: bool,
     had_slow_login: Cell<bool>,
+    /// How many streams were refused since the last renewal.
+    refusals: Cell<u32>,
 }
 
 impl Keeper {
@@ -144,11 +151,13 @@ impl Keeper {
         // A member that makes progress between two hangs is only slow, so each hang can delay a login.
         let is_slowed =
             self.had_slow_login.get() && (disk_faults > 1 || *ttl < SAFE_TTL_WITH_LOGIN);
+        // A follower needs six round trips to reject the first attempt, log the client in, and grant the lease.
+        let prompt_grant = Duration::from_secs(1) + 12 * world.settings.peer_latency;
         let is_protected = world.liveness.has_one_victim_since(self.granted_at)
             && !self.renews_once
             && endpoints > 1
             && *ttl >= SAFE_TTL
-            && renews_since - self.granted_at < Duration::from_secs(1);
+            && renews_since - self.granted_at < prompt_grant;
         // A silent leader holds up the renewals at all members, but only until the failover.
         let is_silent_endpoint = |fault: &Disturbance| {
             let is_endpoint = fault.machine.is_some_and(|at| client.endpoints.contains(&at));
@@ -192,6 +201,9 @@ impl Keeper {
                     Ok(Some(response)) => {
                         let sent_at: Instant = sent.pop_front().expect("a response has a request");
                         self.confirm(sent_at, &response);
+                        self.refusals.set(0);
+                        let is_late = self.stop_began(stream.place).is_some_and(|at| at.elapsed() > LINGER);
+                        self.client.world.count("renewals late in a stop", usize::from(is_late));
                         answered = Some(Instant::now());
                         if self.gives_up && sent_at.elapsed() > RETRY && sent.is_empty() {
                             return false;
@@ -203,6 +215,7 @@ impl Keeper {
                         self.client.log(format_args!("loses its renewals: {}", status.message()));
                         let request = pb::LeaseKeepAliveRequest { id: self.id };
                         self.client.check_end(&rpc::KEEP_ALIVE, &stream, &request, opened, Some(&status));
+                        self.check_no_cycle(&status);
                         if let Some(answered) = answered {
                             self.client.check_learns_of_no_leader(stream.place, answered, &status);
                         }
@@ -255,6 +268,18 @@ impl Keeper {
         assert!(!is_owed || began.elapsed() < STEERING, "a member without a quorum keeps a login");
     }
 
+    /// With two endpoints, each login can reach the healthy member and each stream the isolated one, unless that member
+    /// keeps the client disconnected for long enough. Only the clients of a scenario are regular enough for a limit.
+    fn check_no_cycle(&self, status: &Status) {
+        if status.message() == REFUSED && self.client.world.settings.habits.is_some() {
+            self.refusals.update(|count| count + 1);
+            assert!(
+                self.refusals.get() <= REFUSALS_MAX,
+                "renewals keep returning to a faulty member"
+            );
+        }
+    }
+
     /// A member without a quorum must end a stream whose renewal waits, with a redirect or with "no leader".
     fn check_not_kept(&self, stream: &Stream, oldest: Option<Instant>) {
         let since = Instant::now() - 2 * RETRY - self.client.transit();
@@ -275,6 +300,9 @@ impl Keeper {
         match reply.result {
             Ok(response) => {
                 self.confirm(sent, &response);
+                let is_stopping =
+                    reply.places.last().is_some_and(|at| self.stop_began(*at).is_some());
+                self.client.world.count("single renewals during a stop", usize::from(is_stopping));
                 sleep(self.interval).await;
             }
             Err(status) => {
@@ -285,6 +313,15 @@ impl Keeper {
                 sleep(RETRY).await;
             }
         }
+    }
+
+    /// If the member at `place` is stopping, returns since when.
+    fn stop_began(&self, place: Place) -> Option<Instant> {
+        let faults = self.client.world.liveness.since(Instant::now());
+        let is_current = |it: &&Disturbance| {
+            it.fault == Fault::Stop && it.machine == Some(place.machine) && it.ended.is_none()
+        };
+        faults.iter().find(is_current).map(|it| it.began)
     }
 
     /// Few leases are left to expire right after a renewal, so this asks the leader's lessor, which counts whole seconds.

@@ -104,6 +104,7 @@ async fn compete(world: &Rc<World>, contest: Contest, name: String, hold: Durati
                 let has_delayed = candidate.has_lost_call || !candidate.lost_unlocks.is_empty();
                 let percent = if has_delayed { 80 } else { 15 };
                 let repair = world.liveness.repaired_at().filter(|_| rng.chance(percent));
+                world.count("wins with a shared key", usize::from(won.version > 1));
                 let outlast = repair.map(|at| at + 4 * REACTION - Instant::now());
                 candidate.hold(&won, outlast.unwrap_or_else(|| below(rng, hold)), rng).await;
                 world.releasing.notify_waiters();
@@ -284,10 +285,20 @@ impl Candidate {
             let history = world.history();
             let machine = world.machines.get(place.machine);
             let has_exited = machine.is_some_and(|machine| machine.exits.get() != place.process);
-            if history.deletion(&own).is_some() || has_exited {
+            let turn = self.turn_of(&history, &own);
+            if let Some(deleted) = history.deletion(&own) {
+                let is_next =
+                    turn.is_some_and(|turn| left_at < history.time_of(turn) && turn < deleted);
+                world.count(
+                    "repeated calls abandoned at their turn",
+                    usize::from(is_next && own.version > 1),
+                );
                 return;
             }
-            let turn_at = self.turn_of(&history, &own).map(|turn| history.time_of(turn));
+            if has_exited {
+                return;
+            }
+            let turn_at = turn.map(|turn| history.time_of(turn));
             let is_undisturbed = world.is_healthy_since(self.exposed_since(loss, left_at));
             // After a fault, a member deletes a key only while an older one exists.
             let must_go = match turn_at {

@@ -31,7 +31,7 @@ pub(super) async fn run(world: &Rc<World>, rng: &mut Rng) {
 async fn follow(client: &Client, mut stream: Stream) {
     let world = &client.world;
     let opened = Instant::now();
-    let mut last = None;
+    let mut last: Option<KeyValue> = None;
     while !world.is_over() {
         let began = Instant::now();
         let before = world.history().revision();
@@ -45,6 +45,8 @@ async fn follow(client: &Client, mut stream: Stream) {
                     .any(|at| leader(history, at).as_ref() == Some(&kv));
                 assert!(has_led, "an observer gets a value that no leader had: {kv:?}");
                 world.count("observed leaders", 1);
+                let is_older = last.is_some_and(|last| kv.mod_revision < last.mod_revision);
+                world.count("leaders older than the last value", usize::from(is_older));
                 last = Some(kv);
             }
             Ok(Ok(None)) => panic!("Observe ends without an error"),

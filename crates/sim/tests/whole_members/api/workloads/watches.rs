@@ -242,6 +242,12 @@ impl<'a> Follower<'a> {
             !is_moved || client.is_proxied(),
             "a watch without progress notifications is redirected"
         );
+        let is_isolated = world.liveness.sole(opened).is_some_and(|it| it.fault == Fault::Isolate);
+        let is_redirected = is(status, Error::Redirect) && can_move && client.endpoints.len() > 1;
+        world.count(
+            "watches moved from an isolated member",
+            usize::from(is_redirected && is_isolated),
+        );
         if status.message() == REFUSED { End::Refused } else { End::Resume }
     }
 
@@ -335,6 +341,10 @@ impl<'a> Follower<'a> {
     }
 
     fn check_denial(&self, response: &pb::WatchResponse) {
+        let first = &self.watchers[0].span;
+        let alike = self.watchers.iter().filter(|it| it.created.is_some() && it.span == *first);
+        let is_shared = self.client.is_proxied() && alike.count() > 1;
+        self.client.world.count("shared watches denied", usize::from(is_shared));
         let reason = &response.cancel_reason;
         // A watch needs the rights of a Range from its member's own state.
         let Span { key, end: range_end } = self.watchers[0].span.clone();
