@@ -192,6 +192,16 @@ impl SimDisk {
         Ok(state.tree.file(id).bytes.clone())
     }
 
+    /// Whether a file has been synced since its last write.
+    ///
+    /// # Errors
+    /// The file does not exist.
+    pub fn is_synced(&self, path: &Path) -> io::Result<bool> {
+        let mut state = self.state();
+        let id = state.tree.find_file(path)?;
+        Ok(state.tree.file(id).is_synced())
+    }
+
     /// Creates or overwrites a file durably, regardless of locks and open handles.
     ///
     /// # Errors

@@ -72,6 +72,10 @@ impl Contents {
         self.durable_len = self.bytes.len() as u64;
     }
 
+    pub(crate) fn is_synced(&self) -> bool {
+        self.unsynced.is_empty()
+    }
+
     pub(crate) fn fail_sync(&mut self) {
         self.lost.append(&mut self.unsynced);
     }

@@ -9,7 +9,7 @@ use etched_apply::error::Error;
 use etched_consensus::{Entry, EntryKind};
 use etched_member::raft::stepped::Journal;
 use etched_mvcc::{KvHash, Record, Revision};
-use etched_proto::etcdserverpb::InternalRaftRequest;
+use etched_proto::etcdserverpb::{InternalRaftRequest, LeaseCheckpoint};
 use etched_proto::mvccpb::{Event, KeyValue, event::EventType};
 use prost::Message as _;
 
@@ -146,6 +146,8 @@ struct Lease {
     changes: u64,
     /// When the lease was revoked, if its last change was an expiry.
     expired: Option<Duration>,
+    /// Whether a renewal has been confirmed since the grant.
+    is_renewed: bool,
 }
 
 /// A renewal that a client has sent.
@@ -225,6 +227,9 @@ impl Checks {
         }
         let request = request.expect("a request");
         self.outcome.checkpoints += u64::from(request.lease_checkpoint.is_some());
+        for checkpoint in request.lease_checkpoint.iter().flat_map(|all| &all.checkpoints) {
+            self.check_checkpoint(checkpoint, now);
+        }
         if let Some(compaction) = request.compaction {
             self.compacted = compaction.revision;
             self.outcome.compactions += 1;
@@ -232,7 +237,7 @@ impl Checks {
         if let Some(grant) = request.lease_grant {
             let until = now + Duration::from_secs(grant.ttl.max(self.min_ttl) as u64);
             let lease = self.leases.entry(grant.id).or_default();
-            *lease = Lease { until: Some(until), changes: lease.changes + 1, expired: None };
+            *lease = Lease { until: Some(until), changes: lease.changes + 1, ..Lease::default() };
         }
         if let Some(revoke) = request.lease_revoke {
             let has_expired = request.header.is_some_and(|header| header.id >= OWN_IDS);
@@ -247,9 +252,21 @@ impl Checks {
                 until: None,
                 changes: lease.changes + 1,
                 expired: has_expired.then_some(now),
+                is_renewed: false,
             };
             self.outcome.expired += u64::from(has_expired);
         }
+    }
+
+    /// A leader that is elected now would keep the lease only for the TTL of its checkpoint.
+    fn check_checkpoint(&self, checkpoint: &LeaseCheckpoint, now: Duration) {
+        let LeaseCheckpoint { id, remaining_ttl } = *checkpoint;
+        let renewed = self.leases.get(&id).filter(|lease| lease.is_renewed && remaining_ttl > 0);
+        let Some(until) = renewed.and_then(|lease| lease.until) else { return };
+        assert!(
+            now + Duration::from_secs(remaining_ttl as u64) >= until,
+            "a checkpoint shortens a renewed lease: {id} has {remaining_ttl} s at {now:?}, not until {until:?}"
+        );
     }
 
     /// Forgets the entries after `index` and the revisions after `revision`, which a forced cluster replaces.
@@ -273,6 +290,7 @@ impl Checks {
         if lease.changes == sent.changes {
             assert_eq!(ttl > 0, lease.until.is_some(), "a renewal is stale: lease {id}, TTL {ttl}");
             lease.until = lease.until.map(|before| before.max(until));
+            lease.is_renewed = true;
         } else if let Some(at) = lease.expired.filter(|_| lease.changes == sent.changes + 1) {
             assert!(
                 ttl == 0 || at >= until,

@@ -208,6 +208,7 @@ impl Host {
         let begins = Some(&self.begins);
         let parts = testing::open_member(&self.disk, &open, config, received, begins, process)?;
         let state = Arc::clone(&parts.state);
+        self.check_log_is_durable(&world.config.paths().wal)?;
         let mut member = SteppedMember::start(parts)?;
         world.checks().applied(self.id, member.take_journal(), world.now());
         let tasks = LocalSet::new();
@@ -228,6 +229,20 @@ impl Host {
             snapshots_sent: Vec::new(),
             _stop: stop,
         })
+    }
+
+    /// A member acknowledges the entries that it finds at startup, including those that a killed process had not synced.
+    fn check_log_is_durable(&self, wal: &Path) -> Result<(), Failed> {
+        for name in self.disk.list(wal)? {
+            let path = wal.join(name);
+            let is_segment = path.extension().is_some_and(|extension| extension == "wal");
+            assert!(
+                !is_segment || self.disk.is_synced(&path)?,
+                "a member starts on an unsynced WAL: member {}",
+                self.id
+            );
+        }
+        Ok(())
     }
 
     /// Handles a member's failure, which is acceptable only if its disk has crashed or has refused a write.

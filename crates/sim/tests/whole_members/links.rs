@@ -166,7 +166,8 @@ impl Running {
         let index = announced_mark(&message).expect("the message of a snapshot").index;
         // After a kill and restart, an etcd leader may announce a snapshot index that is lower than its database's
         // index.
-        let is_ahead = world.network.faults.loss > 0 && index > 1 && rng.chance(25);
+        let is_ahead = std::mem::take(&mut world.next_snapshot_is_ahead)
+            || world.network.faults.loss > 0 && index > 1 && rng.chance(25);
         if is_ahead && let Some(at) = message.snapshot.as_mut().and_then(|of| of.metadata.as_mut())
         {
             at.index = Some(index - 1);

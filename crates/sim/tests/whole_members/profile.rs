@@ -61,6 +61,7 @@ impl Profile {
         }
         cluster.check_watches();
         cluster.settle();
+        cluster.check_last_reads();
         match self {
             Self::Mixed => deadlines::check(cluster, rng),
             Self::Membership => cluster.force_any(rng),

@@ -169,6 +169,21 @@ impl Cluster<'_> {
         });
     }
 
+    /// Checks that a read finishes at a member that lags behind the last write, although no further entry follows.
+    pub(crate) fn check_last_reads(&mut self) {
+        let leader = &self.leader().expect("the cluster works").member.state;
+        let last = leader.members().into_iter().rfind(|member| member.id != leader.member_id);
+        let Some(at) = last.map(|member| member.id as usize - 1) else { return };
+        self.hosts[at].delays.log = self.world.round_trip() + self.world.config.heartbeat_interval;
+        self.write();
+        let before = self.world.checks().outcome.reads;
+        self.hosts[at].up.as_ref().expect("all members run").read(&self.world);
+        self.eventually("a read after the last write hangs", |cluster| {
+            cluster.world.checks().outcome.reads > before
+        });
+        self.calm();
+    }
+
     fn heal(&mut self) {
         self.world.heal();
         self.world.network.faults = FaultRates::default();

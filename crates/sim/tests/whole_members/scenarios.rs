@@ -7,6 +7,8 @@ use bytes::Bytes;
 use etched_consensus::{ConfChange, ConfChangeKind};
 use etched_fuzz::Rng;
 use etched_member::leases::stream::Renewals;
+use etched_member::state::config::{Config, Feature};
+use etched_member::state::gate::Gate;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 
@@ -18,8 +20,8 @@ use crate::faults::{LOOPBACK, ROUND_TRIP_150_MS, ROUND_TRIP_600_MS, run, run_wit
 use crate::plan::{Action, Kind};
 use crate::profile::add_learner;
 use crate::recovery::Recovery;
-use crate::requests;
 use crate::watches::Watch;
+use crate::{repair, requests};
 
 /// The seeds with which `Host::crash` kills only the process, and loses all unsynced data.
 const KILL: u64 = 0;
@@ -93,6 +95,44 @@ fn the_leader_of_two_recovers_from_a_crash_just_after_committing_the_removal_of_
         // A graceful stop would write the removal to the follower's database, if it had been applied.
         cluster.hosts[1 - at].up.take().unwrap().member.stop().unwrap();
         cluster.hosts[1 - at].crash(KILL, &cluster.world);
+    });
+}
+
+#[test]
+fn a_snapshot_that_is_ahead_of_its_message_applies_no_entry_twice() {
+    let test = |cluster: &mut Cluster<'_>, _: &mut Rng| {
+        let follower = cluster.leader().unwrap().member.state.member_id as usize % 3;
+        cluster.hosts[follower].crash(KILL, &cluster.world);
+        (0..30).for_each(|_| cluster.write());
+        cluster.run_for(cluster.world.config.request_timeout());
+        cluster.world.next_snapshot_is_ahead = true;
+        cluster.calm();
+        let outcome = cluster.world.checks().outcome;
+        assert_eq!((outcome.snapshots_ahead, outcome.snapshots), (1, 1));
+    };
+    let drop_log_early = |config: &mut Config| {
+        config.checkpoint_log_bytes = 1000;
+        config.features.push(Feature::of(Gate::KeepLogForAbsentMembers, false));
+    };
+    run_with(3, LOOPBACK, 1, drop_log_early, test);
+}
+
+#[test]
+fn a_repair_keeps_an_acknowledged_entry_that_its_donor_lacks() {
+    run(3, ROUND_TRIP_150_MS, 1, |cluster, rng| {
+        cluster.run_for(cluster.world.config.election_timeout);
+        let leader = cluster.leader().unwrap().member.state.member_id as usize - 1;
+        let [repaired, donor] = [1, 2].map(|step| (leader + step) % 3);
+        cluster.hosts[donor].sleeps_until = u64::MAX;
+        cluster.write();
+        cluster.hosts[leader].crash(POWER_CUT, &cluster.world);
+        cluster.world.network.clear();
+        repair::replace_store(cluster, repaired, rng);
+        assert_eq!(cluster.world.checks().outcome.repairs, 1);
+        cluster.hosts[donor].sleeps_until = 0;
+        cluster.eventually("the acknowledged write is lost", |cluster| {
+            cluster.leader().is_some_and(|up| up.member.state.reader.current_revision() == 2)
+        });
     });
 }
 

@@ -67,6 +67,8 @@ pub(crate) struct World {
     /// Whether a leader renews only one lease for each request, as etcd does. It then needs up to three round trips
     /// for each lease, where etcd needs one, so random runs do not set this.
     pub(crate) renews_singly: bool,
+    /// Whether the message for the next snapshot names a lower index than its data have.
+    pub(crate) next_snapshot_is_ahead: bool,
     pub(crate) removal_faults: Option<RemovalFaults>,
     /// The members whose links lose large messages.
     pub(crate) narrow: Vec<u64>,
@@ -101,6 +103,7 @@ impl World {
             network: Network::new(weather),
             distance: 0,
             renews_singly: false,
+            next_snapshot_is_ahead: false,
             removal_faults: None,
             narrow: Vec::new(),
             starved: Vec::new(),
