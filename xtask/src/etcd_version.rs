@@ -6,7 +6,7 @@
 
 use std::process::Command;
 
-use crate::tidy::TextFile;
+use crate::files::TextFile;
 
 const CONSTANT: &str = "pub const ETCD_VERSION: &str = \"";
 /// The prefixes that precede the version number, outside of Go modules.
@@ -24,7 +24,7 @@ const TOOLS: [&str; 2] = ["go.etcd.io/etcd/v3 ", "go.etcd.io/etcd/tests/v3 "];
 
 /// Updates every file that has a different version.
 pub(crate) fn run() -> Result<(), String> {
-    let files = crate::tidy::tracked_files()?;
+    let files = crate::files::tracked_files()?;
     let version = version(&files)?;
     for file in &files {
         let text = with_version(file, version);

@@ -24,6 +24,7 @@ mod codegen;
 mod compat;
 mod dist;
 mod etcd_version;
+mod files;
 mod fuzz;
 mod mutants;
 mod sim;
@@ -45,7 +46,7 @@ pub fn main() -> ExitCode {
         #[cfg(not(feature = "codegen"))]
         "codegen" => tools::run(tools::cargo(&["codegen"])),
         "bench" => bench::run(arguments),
-        "bugs" => bugs::run(arguments),
+        "bugs" => bugs::run(arguments, &test::gate_commands()),
         "compat" => compat::run(),
         "compare" => test::compare(arguments),
         "dist" => dist::run(arguments),
@@ -56,7 +57,7 @@ pub fn main() -> ExitCode {
         "test" => test::run(arguments),
         "tidy" => tidy::run(),
         _ => Err(format!(
-            "unknown command {command:?}; known: test, compare, fuzz, sim, mutants, bugs, bench, dist, compat, tidy, etcd-version, codegen"
+            "unknown command {command:?}; the commands are test, compare, fuzz, sim, mutants, bugs, bench, dist, compat, tidy, etcd-version, codegen"
         )),
     };
     match outcome {

@@ -217,3 +217,17 @@ pub(crate) fn run(mut command: Command) -> Result<(), String> {
     let status = command.status().map_err(|error| format!("{command:?}: {error}"))?;
     if status.success() { Ok(()) } else { Err(format!("{command:?}: {status}")) }
 }
+
+/// Runs a command in the workspace root, and returns its standard output.
+pub(crate) fn output(program: &str, arguments: &[&str]) -> Result<String, String> {
+    let shown = || format!("{program} {}", arguments.join(" "));
+    let output = Command::new(program)
+        .args(arguments)
+        .current_dir(crate::root())
+        .output()
+        .map_err(|error| format!("{}: {error}", shown()))?;
+    if !output.status.success() {
+        return Err(format!("{}: {}", shown(), String::from_utf8_lossy(&output.stderr)));
+    }
+    String::from_utf8(output.stdout).map_err(|error| format!("{}: {error}", shown()))
+}

@@ -36,7 +36,6 @@ mod store;
 mod strace;
 mod table;
 mod target;
-mod wide;
 
 use std::path::Path;
 use std::process::Command;
@@ -230,7 +229,7 @@ impl Bench {
         if self.options.write {
             return write_page(&self.table);
         }
-        match (self.table.failures().len(), wide::missed(&self.table)) {
+        match (self.table.failures().len(), self.table.missed_client_targets()) {
             (0, 0) => Ok(()),
             (failures, 0) => Err(format!("{failures} scenarios failed")),
             (failures, missed) => Err(format!(

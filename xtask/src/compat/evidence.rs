@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::table::{Row, Table};
-use crate::tidy::TextFile;
+use crate::files::TextFile;
 
 /// The tables whose row names must appear in a test's source. Commands are exempt, because tests assemble them from
 /// separate words.
@@ -197,7 +197,7 @@ fn says(text: &str, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tidy::file;
+    use crate::files::file;
 
     fn names(path: &str, text: &str) -> Vec<String> {
         let file = file(path, text);

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::table::Table;
-use crate::tidy::TextFile;
+use crate::files::TextFile;
 
 /// Services that are not defined in this repository's `.proto` files.
 const FOREIGN: [&str; 1] = ["grpc.health.v1.Health"];

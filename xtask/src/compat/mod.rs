@@ -15,7 +15,7 @@ mod evidence;
 mod known;
 mod table;
 
-use crate::tidy::{TextFile, tracked_files};
+use crate::files::{TextFile, tracked_files};
 use evidence::Tests;
 use table::Table;
 
@@ -100,7 +100,7 @@ pub(crate) fn replaced(document: &str, name: &str, table: &str) -> Result<String
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tidy::file;
+    use crate::files::file;
 
     const DATA_TEXT: &str = "[calls] service | call | state | shown by\nKV\tRange, Put\tyes\tTestKv\nKV\tTxn\tpart 5\t\n";
 
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn the_document_is_what_the_rows_say() {
-        crate::tidy::nothing_in(&check(&tracked_files().unwrap()));
+        crate::files::nothing_in(&check(&tracked_files().unwrap()));
     }
 
     #[test]

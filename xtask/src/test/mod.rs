@@ -17,6 +17,7 @@ use std::time::Instant;
 use crate::tools;
 use runner::{Job, Outcome};
 use skips::Allowed;
+pub(crate) use stages::gate_commands;
 use stages::{Build, STAGES, Set, Stage};
 
 /// `cargo xtask compare`: makes a debug build, and passes the arguments to `compat-tests/run`. A `--server` argument
@@ -44,12 +45,6 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let outcomes = run_jobs(jobs(&chosen, !strict.is_empty(), names.contains(&"all")));
     let sum = summary::print(&outcomes, began.elapsed());
     if sum.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
-}
-
-/// Returns the commands of the CI gate that start our binaries, for `cargo xtask bugs`.
-pub(crate) fn commands_of_gate() -> Vec<Command> {
-    let with_programs = |stage: &&Stage| stage.set <= Set::Gate && stage.build != Build::Nothing;
-    STAGES.iter().filter(with_programs).flat_map(|stage| (stage.commands)()).collect()
 }
 
 /// The name of the jobs that compile our binaries.

@@ -129,6 +129,12 @@ impl Build {
     }
 }
 
+/// Returns the commands of the CI gate that start our binaries, for `cargo xtask bugs`.
+pub(crate) fn gate_commands() -> Vec<Command> {
+    let with_programs = |stage: &&Stage| stage.set <= Set::Gate && stage.build != Build::Nothing;
+    STAGES.iter().filter(with_programs).flat_map(|stage| (stage.commands)()).collect()
+}
+
 fn cargo_test(arguments: &[&str]) -> Command {
     let mut test = tools::cargo(&["test", "--locked", "--no-fail-fast"]);
     test.args(arguments);
@@ -175,7 +181,7 @@ fn lint() -> Vec<Command> {
     let mut clippy = tools::cargo(&["clippy", "--workspace", "--all-targets", "--keep-going"]);
     clippy.args(["--", "-D", "warnings"]);
     let others = tools::command(".", "python3", &["-B", "xtask/lint"]);
-    let bugs = crate::bugs::program(&["--check".to_owned()]);
+    let bugs = crate::bugs::program(&["--check".to_owned()], &gate_commands());
     vec![tools::cargo(&["fmt", "--all", "--check"]), clippy, doc, others, bugs]
 }
 

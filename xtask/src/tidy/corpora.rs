@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::TextFile;
+use crate::files::TextFile;
 
 /// Reports corpus directories that no target reads.
 pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
@@ -32,13 +32,13 @@ fn is_target(files: &[TextFile], owner: &str, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tidy::file;
+    use crate::files::file;
 
     #[test]
     fn every_corpus_is_some_targets() {
-        let files = crate::tidy::tracked_files();
-        let paths = crate::tidy::tracked_paths();
-        crate::tidy::nothing_in(&check(&files.unwrap(), &paths.unwrap()));
+        let files = crate::files::tracked_files();
+        let paths = crate::files::tracked_paths();
+        crate::files::nothing_in(&check(&files.unwrap(), &paths.unwrap()));
     }
 
     #[test]

@@ -460,7 +460,7 @@ fn is_for_tests(from: &str, to: &str) -> bool {
 /// Returns the names of all packages in a crate's dependency tree, excluding dev-dependencies.
 fn tree(name: &str) -> Result<Vec<String>, String> {
     let arguments = ["tree", "-p", name, "-e", "normal", "--prefix", "none", "--format", "{p}"];
-    let listing = super::output("cargo", &arguments)?;
+    let listing = crate::tools::output("cargo", &arguments)?;
     Ok(listing.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect())
 }
 
@@ -473,8 +473,8 @@ fn reached(rule: &CrateRule, tree: &[String]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::nothing_in;
     use super::*;
+    use crate::files::nothing_in;
 
     fn edge(from: &str, to: &str, only_in_tests: bool) -> Edge {
         Edge { from: from.to_owned(), to: to.to_owned(), only_in_tests }

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{list_of, metadata, output, text_of};
+use super::{list_of, metadata, text_of};
+use crate::tools;
 
 /// These packages have so few dependencies that rebuilding them takes only seconds.
 const EXEMPT: [&str; 3] = ["xtask", "etched-fuzz", "etched-test-features"];
@@ -30,7 +31,7 @@ fn builds(selection: &[&str]) -> Result<BTreeSet<Build>, String> {
         let mut columns = line.split('|').map(str::to_owned);
         Some((columns.next()?, columns.next()?))
     };
-    Ok(output("cargo", &arguments)?.lines().filter_map(build).collect())
+    Ok(tools::output("cargo", &arguments)?.lines().filter_map(build).collect())
 }
 
 fn rebuilt(
@@ -57,7 +58,7 @@ fn rebuilt(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tidy::nothing_in;
+    use crate::files::nothing_in;
 
     #[test]
     fn the_tests_of_all_crates_share_one_build_of_the_servers_libraries() {

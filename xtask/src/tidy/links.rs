@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::TextFile;
+use crate::files::TextFile;
 
 /// Reports broken links and paths. `paths` lists all tracked files, including binary ones.
 pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
@@ -99,8 +99,8 @@ fn join(directory: &str, link: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{file, nothing_in, tracked_files, tracked_paths};
     use super::*;
+    use crate::files::{file, nothing_in, tracked_files, tracked_paths};
 
     #[test]
     fn committed_documents_have_no_dead_link() {

@@ -33,7 +33,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::tidy::nothing_in;
+    use crate::files::nothing_in;
 
     #[test]
     fn only_one_package_has_programs() {

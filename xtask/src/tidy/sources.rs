@@ -1,6 +1,6 @@
 //! Checks Rust source files for excessive length, a missing module comment, and a missing `mod` declaration.
 
-use super::TextFile;
+use crate::files::TextFile;
 
 /// A longer file causes a warning.
 pub(super) const LINES_WARN: usize = 500;
@@ -74,8 +74,8 @@ fn declares(text: &str, module: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{file, nothing_in, tracked_files};
     use super::*;
+    use crate::files::{file, nothing_in, tracked_files};
 
     #[test]
     fn sources_are_short_documented_and_alive() {

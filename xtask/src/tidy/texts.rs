@@ -1,6 +1,6 @@
 //! Finds banned words, and crates that are missing from the code map.
 
-use super::TextFile;
+use crate::files::TextFile;
 
 /// Home and temporary directories, whose paths are meaningless on other machines. The strings are split so that this
 /// file passes the check.
@@ -93,8 +93,8 @@ fn crates_missing_in_code_map(files: &[TextFile]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{file, nothing_in, tracked_files};
     use super::*;
+    use crate::files::{file, nothing_in, tracked_files};
 
     #[test]
     fn committed_texts_hold_no_banned_word() {

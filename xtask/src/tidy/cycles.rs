@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::TextFile;
+use crate::files::TextFile;
 
 /// The layers of `crates/member/src`, lowest first. A module may import only from its own layer or a lower one. The
 /// longest matching path determines a module's layer.
@@ -25,13 +25,15 @@ type Modules<'f> = BTreeMap<String, &'f str>;
 pub(super) fn check(files: &[TextFile]) -> Vec<String> {
     let mut crates: BTreeMap<&str, Modules<'_>> = BTreeMap::new();
     for file in files.iter().filter(|file| file.is_rust() && !file.is_test()) {
-        if let Some((name, module)) = module_of(&file.path) {
-            crates.entry(name).or_default().insert(module, without_tests(&file.text));
+        if let Some((directory, module)) = module_of(&file.path) {
+            crates.entry(directory).or_default().insert(module, without_tests(&file.text));
         }
     }
-    let mut failures: Vec<String> =
-        crates.iter_mut().filter_map(|(name, modules)| refuse(name, modules)).collect();
-    failures.extend(crates.get("member").into_iter().flat_map(upward_imports));
+    let mut failures: Vec<String> = crates
+        .iter_mut()
+        .filter_map(|(directory, modules)| report_cycles(directory, modules))
+        .collect();
+    failures.extend(crates.get("crates/member").into_iter().flat_map(upward_imports));
     failures
 }
 
@@ -60,21 +62,24 @@ fn layer(module: &str) -> Option<usize> {
     matching.max_by_key(|(_, path)| path.len()).map(|(layer, _)| layer)
 }
 
-fn refuse(name: &str, modules: &mut Modules<'_>) -> Option<String> {
-    let circles = circles(modules);
-    let shown: Vec<String> = circles.iter().map(|circle| circle.join(", ")).collect();
-    (!shown.is_empty())
-        .then(|| format!("crates/{name}: modules import each other: {}", shown.join("; ")))
+fn report_cycles(directory: &str, modules: &mut Modules<'_>) -> Option<String> {
+    let cycles = cycles(modules);
+    let lists: Vec<String> = cycles.iter().map(|cycle| cycle.join(", ")).collect();
+    (!lists.is_empty())
+        .then(|| format!("{directory}: modules import each other: {}", lists.join("; ")))
 }
 
-/// Returns the crate name and module path of a file under `crates`.
+/// Returns the crate directory and module path of a source file under `crates` or `xtask`.
 fn module_of(path: &str) -> Option<(&str, String)> {
-    let (name, file) = path.strip_prefix("crates/")?.split_once("/src/")?;
+    let (directory, file) = path.split_once("/src/")?;
+    if !directory.starts_with("crates/") && directory != "xtask" {
+        return None;
+    }
     let module = file.strip_suffix(".rs")?;
     let module = module.strip_suffix("/mod").unwrap_or(module);
     let root = ["lib", "main", "mod"].contains(&module);
     (!module.starts_with("bin/"))
-        .then(|| (name, if root { String::new() } else { module.replace('/', "::") }))
+        .then(|| (directory, if root { String::new() } else { module.replace('/', "::") }))
 }
 
 fn without_tests(text: &str) -> &str {
@@ -82,31 +87,33 @@ fn without_tests(text: &str) -> &str {
 }
 
 /// Returns the groups of modules that form import cycles.
-fn circles(modules: &mut Modules<'_>) -> Vec<Vec<String>> {
-    let of_tests: Vec<String> = modules.iter().flat_map(|(path, text)| tests(path, text)).collect();
-    modules.retain(|path, _| !of_tests.iter().any(|test| is_within(path, test)));
+fn cycles(modules: &mut Modules<'_>) -> Vec<Vec<String>> {
+    let test_only: Vec<String> =
+        modules.iter().flat_map(|(path, text)| test_modules(path, text)).collect();
+    modules.retain(|path, _| !test_only.iter().any(|test| is_within(path, test)));
     let reached: BTreeMap<&str, BTreeSet<String>> =
-        modules.keys().map(|path| (path.as_str(), reach(path, modules))).collect();
-    let circle = |(path, reached_from): (&&str, &BTreeSet<String>)| {
-        let back = |other: &&String| reached[other.as_str()].contains(*path);
-        reached_from.iter().filter(back).cloned().collect::<Vec<_>>()
+        modules.keys().map(|path| (path.as_str(), transitive_imports(path, modules))).collect();
+    let cycle = |(path, reached_from): (&&str, &BTreeSet<String>)| {
+        let imports_back = |other: &&String| reached[other.as_str()].contains(*path);
+        reached_from.iter().filter(imports_back).cloned().collect::<Vec<_>>()
     };
-    let circles: BTreeSet<Vec<String>> = reached.iter().map(circle).collect();
-    circles.into_iter().filter(|circle| !circle.is_empty()).collect()
+    let cycles: BTreeSet<Vec<String>> = reached.iter().map(cycle).collect();
+    cycles.into_iter().filter(|cycle| !cycle.is_empty()).collect()
 }
 
 /// Returns the test-only modules that `text` declares.
-fn tests(path: &str, text: &str) -> Vec<String> {
+fn test_modules(path: &str, text: &str) -> Vec<String> {
     let lines: Vec<&str> = text.lines().collect();
     let declared = lines.windows(2).filter_map(|pair| {
         let module = pair[1].strip_suffix(';')?.rsplit_once("mod ")?.1;
-        (pair[0].starts_with("#[cfg(") && pair[0].contains("test")).then(|| below(path, module))
+        (pair[0].starts_with("#[cfg(") && pair[0].contains("test"))
+            .then(|| child_path(path, module))
     });
     declared.collect()
 }
 
 /// Returns all modules that a module imports, directly or transitively.
-fn reach(path: &str, modules: &Modules<'_>) -> BTreeSet<String> {
+fn transitive_imports(path: &str, modules: &Modules<'_>) -> BTreeSet<String> {
     let mut reached = BTreeSet::new();
     let mut next = vec![path.to_owned()];
     while let Some(module) = next.pop() {
@@ -129,19 +136,21 @@ fn imports(module: &str, modules: &Modules<'_>) -> BTreeSet<String> {
 
 /// Resolves `path`, as written in `module`, to the module that contains the item.
 fn target(path: &str, module: &str, modules: &Modules<'_>) -> Option<String> {
-    let mut words = path.split("::").peekable();
-    let mut target = match words.peek()? {
+    let mut segments = path.split("::").peekable();
+    let mut target = match segments.peek()? {
         &"crate" => String::new(),
         &"super" | &"self" => module.to_owned(),
-        word => modules.contains_key(&below(module, word)).then(|| module.to_owned())?,
+        segment => modules.contains_key(&child_path(module, segment)).then(|| module.to_owned())?,
     };
-    for word in words {
-        match word {
+    for segment in segments {
+        match segment {
             "crate" | "self" => {}
             "super" => {
                 target = target.rsplit_once("::").map_or("", |(parent, _)| parent).to_owned()
             }
-            word if modules.contains_key(&below(&target, word)) => target = below(&target, word),
+            segment if modules.contains_key(&child_path(&target, segment)) => {
+                target = child_path(&target, segment)
+            }
             _ => break,
         }
     }
@@ -152,41 +161,41 @@ fn target(path: &str, module: &str, modules: &Modules<'_>) -> Option<String> {
 fn paths(code: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut rest = code;
-    while let Some(at) = rest.find("::") {
-        let begin = rest[..at].trim_end_matches(is_of_word).len();
-        rest = write_out(&rest[begin..at], &rest[at + 2..], &mut found);
+    while let Some(index) = rest.find("::") {
+        let start = rest[..index].trim_end_matches(is_identifier_char).len();
+        rest = expand_paths(&rest[start..index], &rest[index + 2..], &mut found);
     }
     found
 }
 
 /// Adds the paths that start with `path` and continue in `rest`. Returns the remaining text.
-fn write_out<'c>(path: &str, rest: &'c str, found: &mut Vec<String>) -> &'c str {
+fn expand_paths<'c>(path: &str, rest: &'c str, found: &mut Vec<String>) -> &'c str {
     let Some(mut group) = rest.strip_prefix('{') else {
-        let length = rest.find(|letter| !is_of_word(letter)).unwrap_or(rest.len());
-        let (word, rest) = rest.split_at(length);
-        let path = format!("{path}::{word}");
+        let length = rest.find(|c| !is_identifier_char(c)).unwrap_or(rest.len());
+        let (segment, rest) = rest.split_at(length);
+        let path = format!("{path}::{segment}");
         if let Some(more) = rest.strip_prefix("::") {
-            return write_out(&path, more, found);
+            return expand_paths(&path, more, found);
         }
         found.push(path);
         return rest;
     };
     loop {
-        group = group.trim_start_matches(|letter| !is_of_word(letter) && letter != '}');
+        group = group.trim_start_matches(|c| !is_identifier_char(c) && c != '}');
         match group.strip_prefix('}') {
             Some(rest) => return rest,
             None if group.is_empty() => return group,
-            None => group = write_out(path, group, found),
+            None => group = expand_paths(path, group, found),
         }
     }
 }
 
-fn is_of_word(letter: char) -> bool {
-    letter.is_alphanumeric() || letter == '_'
+fn is_identifier_char(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
 }
 
-fn below(module: &str, word: &str) -> String {
-    if module.is_empty() { word.to_owned() } else { format!("{module}::{word}") }
+fn child_path(module: &str, segment: &str) -> String {
+    if module.is_empty() { segment.to_owned() } else { format!("{module}::{segment}") }
 }
 
 /// Whether `module` is `parent` or one of its descendants.
@@ -197,8 +206,8 @@ fn is_within(module: &str, parent: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{file, nothing_in, tracked_files};
     use super::*;
+    use crate::files::{file, nothing_in, tracked_files};
 
     #[test]
     fn modules_import_each_other_in_one_direction() {
@@ -206,8 +215,9 @@ mod tests {
     }
 
     fn failures(files: &[(&str, &str)]) -> Vec<String> {
-        let of = |(path, text): &(&str, &str)| file(&format!("crates/new/src/{path}"), text);
-        check(&files.iter().map(of).collect::<Vec<_>>())
+        let source_file =
+            |(path, text): &(&str, &str)| file(&format!("crates/new/src/{path}"), text);
+        check(&files.iter().map(source_file).collect::<Vec<_>>())
     }
 
     #[test]
@@ -218,17 +228,26 @@ mod tests {
             "fn a() -> crate::folder::c::Last {}",
             "use crate::{b::X, folder::{c}};",
         ] {
-            let circle = [
+            let cycle = [
                 ("lib.rs", "mod a;\nmod b;\nmod folder;"),
                 ("a.rs", import),
                 ("b.rs", ""),
                 ("folder/mod.rs", "mod c;"),
                 ("folder/c.rs", "use crate::a::{self, First};"),
             ];
-            let failures = failures(&circle);
+            let failures = failures(&cycle);
             assert_eq!(failures.len(), 1, "{import}");
             assert!(failures[0].ends_with("each other: a, folder::c"), "{failures:?}");
         }
+    }
+
+    #[test]
+    fn cycles_in_xtask_are_reported() {
+        let files = [
+            file("xtask/src/a.rs", "use crate::b::B;"),
+            file("xtask/src/b.rs", "use crate::a::A;"),
+        ];
+        assert_eq!(check(&files), ["xtask: modules import each other: a, b"]);
     }
 
     #[test]

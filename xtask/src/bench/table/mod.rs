@@ -1,10 +1,11 @@
 //! Collects the figures from all rounds, and formats them as JSON or as a table with ratios and targets.
 
+mod many_clients;
+
 use serde_json::{Value, json};
 
 use super::scenarios::{Figure, Scenario, has_many_clients};
 use super::target::{Target, TargetOutcome};
-use super::wide;
 
 /// The two servers, in the order of the table's columns.
 pub(super) const SERVERS: [&str; 2] = ["etched", "etcd"];
@@ -71,6 +72,11 @@ impl Table {
         &self.failures
     }
 
+    /// Counts the figures of many-clients loads that miss their targets.
+    pub(super) fn missed_client_targets(&self) -> usize {
+        many_clients::missed(self)
+    }
+
     /// Formats the results. Each row shows the medians, their ratio (etched to etcd), the lowest and highest ratio in
     /// any round, and the target. The failures and a count of the targets follow the rows.
     pub(super) fn text(&self) -> String {
@@ -84,10 +90,10 @@ impl Table {
             );
             lines.insert(0, head);
         }
-        lines.extend(wide::lines(self));
+        lines.extend(many_clients::lines(self));
         lines.extend(self.failures.iter().map(|failure| format!("FAILED {failure}")));
         let count = |verdict| {
-            self.rows.iter().filter(|row| wide::verdict(self, row) == Some(verdict)).count()
+            self.rows.iter().filter(|row| many_clients::verdict(self, row) == Some(verdict)).count()
         };
         let [met, missed, unknown] =
             [TargetOutcome::Met, TargetOutcome::Missed, TargetOutcome::Unknown].map(count);

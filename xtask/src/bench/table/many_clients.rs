@@ -1,8 +1,8 @@
 //! Formats the many-clients loads, one per line. They all report the same few figures, each with a target.
 
-use super::scenarios::has_many_clients;
-use super::table::{Row, SERVERS, Table, shown};
-use super::target::{OF_PART, TargetOutcome};
+use super::{Row, SERVERS, Table, shown};
+use crate::bench::scenarios::has_many_clients;
+use crate::bench::target::{OF_PART, TargetOutcome};
 
 const LOST: &str = "lost";
 
@@ -93,8 +93,8 @@ fn aligned(rows: &[Vec<String>]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::scenarios::{Figure, Scenario};
     use super::*;
+    use crate::bench::scenarios::{Figure, Scenario};
 
     fn table(figures: &[(&str, f64, f64)]) -> Table {
         let mut table = Table::default();
