@@ -13,9 +13,9 @@ jobs:
     timeout-minutes: 5
     steps:
       - uses: actions/checkout@v5
-      - name: The tag is the version of the workspace
+      - name: Check that the tag matches the workspace version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - name: The workspace has the address of this repository
+      - name: Check the repository URL in Cargo.toml
         run: grep --fixed-strings --line-regexp "repository = \"$GITHUB_SERVER_URL/$GITHUB_REPOSITORY\"" Cargo.toml
 
   gate:
@@ -69,10 +69,35 @@ jobs:
       - uses: actions/download-artifact@v5
         with:
           name: files
-      - name: Make the release
+      - name: Create the release
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
           notes="[Changes]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)"
           find . -type f -exec gh release create "$GITHUB_REF_NAME" --verify-tag --notes "$notes" {} +
+
+  site:
+    needs: publish
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: read
+      pages: write
+      id-token: write
+    environment:
+      name: github-pages
+      url: ${{ steps.deploy.outputs.page_url }}
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+          micromamba-binary-path: /usr/local/bin/micromamba
+      - run: cargo xtask site
+      - uses: actions/upload-pages-artifact@v4
+        with:
+          path: target/site/book
+      - id: deploy
+        uses: actions/deploy-pages@v4

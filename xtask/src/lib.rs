@@ -9,6 +9,7 @@
 //! cargo xtask mutants  check that the tests detect small mutations of the code
 //! cargo xtask bugs     check that the tests detect known bugs
 //! cargo xtask dist     build the archives, packages, images and wheel for a release
+//! cargo xtask site     build the manual as a website, and check its links
 //! cargo xtask compat   generate the tables of docs/COMPAT.md from docs/compat.tsv
 //! cargo xtask tidy     check project rules that the compiler cannot enforce
 //! cargo xtask etcd-version   update the etcd version in every file that mentions it
@@ -28,6 +29,7 @@ mod files;
 mod fuzz;
 mod mutants;
 mod sim;
+mod site;
 mod test;
 mod tidy;
 mod tools;
@@ -54,10 +56,11 @@ pub fn main() -> ExitCode {
         "fuzz" => fuzz::run(arguments),
         "mutants" => mutants::run(arguments),
         "sim" => sim::run(arguments),
+        "site" => site::run(),
         "test" => test::run(arguments),
         "tidy" => tidy::run(),
         _ => Err(format!(
-            "unknown command {command:?}; the commands are test, compare, fuzz, sim, mutants, bugs, bench, dist, compat, tidy, etcd-version, codegen"
+            "unknown command {command:?}; the commands are test, compare, fuzz, sim, mutants, bugs, bench, dist, site, compat, tidy, etcd-version, codegen"
         )),
     };
     match outcome {

@@ -114,6 +114,12 @@ pub(crate) const ACTIONLINT: Conda =
 /// The tool that enforces `deny.toml`.
 pub(crate) const CARGO_DENY: Conda =
     Conda { name: "cargo-deny", version: "0.19.0", program: "cargo-deny", parts: &[] };
+/// The generator of the manual's website.
+pub(crate) const MDBOOK: Conda =
+    Conda { name: "mdbook", version: "0.5.2", program: "mdbook", parts: &[] };
+/// The link checker for the website.
+pub(crate) const LYCHEE: Conda =
+    Conda { name: "lychee", version: "0.23.0", program: "lychee", parts: &[] };
 /// zsh, for testing its completion script.
 pub(crate) const ZSH: Conda = Conda { name: "zsh", version: "5.9", program: "zsh", parts: &[] };
 /// fish, for testing its completion script.

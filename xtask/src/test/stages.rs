@@ -78,6 +78,7 @@ pub(super) const STAGES: &[Stage] = &[
     stage("console", Set::Gate, Build::Debug, || vec![parts(&["console"])]),
     stage("fixtures", Set::Gate, Build::Debug, fixtures),
     stage("lint", Set::Gate, Build::Nothing, lint),
+    stage("site", Set::Gate, Build::Nothing, site),
     stage("publish", Set::Gate, Build::Nothing, publish),
     stage("timed", Set::All, Build::Release, timed),
     stage("operator", Set::All, Build::Release, || vec![parts(&["operator"])]),
@@ -183,6 +184,10 @@ fn lint() -> Vec<Command> {
     let others = tools::command(".", "python3", &["-B", "xtask/lint"]);
     let bugs = crate::bugs::program(&["--check".to_owned()], &gate_commands());
     vec![tools::cargo(&["fmt", "--all", "--check"]), clippy, doc, others, bugs]
+}
+
+fn site() -> Vec<Command> {
+    crate::site::commands().unwrap_or_else(|| vec![tools::skip("site", "micromamba")])
 }
 
 fn systems() -> Vec<Command> {
