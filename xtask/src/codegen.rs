@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     fn contents(directory: &Path) -> BTreeMap<String, Vec<u8>> {
-        let files = read_dir(directory).expect("the folder can be listed").into_iter();
+        let files = read_dir(directory).expect("the directory can be listed").into_iter();
         files
             .map(|path| {
                 let name = path.file_name().expect("an entry has a name").to_string_lossy();
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn committed_sources_are_what_the_proto_files_give() {
-        let fresh = tempfile::tempdir().expect("a temporary folder");
+        let fresh = tempfile::tempdir().expect("a temporary directory can be created");
         generate(fresh.path()).expect("the proto files compile");
         for directory in DIRECTORIES {
             let fresh = contents(&fresh.path().join(directory));
@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn rpc_proto_has_the_services_of_etcds_file() {
-        let all = protox::compile([RPC], [crate::root().join("proto")]).expect("it compiles");
+        let all =
+            protox::compile([RPC], [crate::root().join("proto")]).expect("rpc.proto compiles");
         let services = all.file.iter().flat_map(|file| &file.service);
         let mut names: Vec<_> = services.map(|service| service.name()).collect();
         names.sort_unstable();
@@ -145,9 +146,10 @@ mod tests {
     fn every_package_has_its_own_folder() {
         for path in proto_files(&crate::root().join("proto")).expect("proto/ can be listed") {
             let text = std::fs::read_to_string(&path).expect("a proto file is text");
-            let directory = path.parent().and_then(Path::file_name).expect("a file in a folder");
+            let directory =
+                path.parent().and_then(Path::file_name).expect("the file has a parent directory");
             let package = format!("\npackage {};\n", directory.to_string_lossy());
-            assert!(text.contains(&package), "{} is in the wrong folder", path.display());
+            assert!(text.contains(&package), "{} is in the wrong directory", path.display());
         }
     }
 }

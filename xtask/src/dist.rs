@@ -30,17 +30,17 @@ mod tests {
 
     /// Whether Python is available. If it is not, reports the test as skipped.
     fn has_python(test: &str) -> bool {
-        let is_there = tools::require(&[&tools::PYTHON]).is_ok();
-        if !is_there {
+        let is_available = tools::require(&[&tools::PYTHON]).is_ok();
+        if !is_available {
             // Write to stdout directly, because the test harness captures the output of `println!`.
             let report = format!("\n--- SKIP: {test}: [needs python3]\n");
-            std::io::stdout().write_all(report.as_bytes()).expect("an open output");
+            std::io::stdout().write_all(report.as_bytes()).expect("stdout is writable");
         }
-        is_there
+        is_available
     }
 
     /// Returns the error message with which the program rejects these arguments.
-    fn refusal(arguments: &[&str]) -> String {
+    fn error_message(arguments: &[&str]) -> String {
         let output = program().args(arguments).output().expect("Python runs");
         assert!(!output.status.success(), "{arguments:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
@@ -51,7 +51,7 @@ mod tests {
         if !has_python("a_folder_without_the_programs_is_named") {
             return;
         }
-        assert_eq!(refusal(&["--programs", "docs"]), "dist: docs/etched is not there\n");
+        assert_eq!(error_message(&["--programs", "docs"]), "dist: docs/etched is not there\n");
     }
 
     #[test]
@@ -59,15 +59,17 @@ mod tests {
         if !has_python("programs_are_not_packed_for_another_processor") {
             return;
         }
-        let this_test = std::env::current_exe().expect("a path");
-        let directory = this_test.with_extension("programs");
-        std::fs::create_dir_all(&directory).expect("a folder");
+        let test_binary = std::env::current_exe().expect("the test binary has a path");
+        let directory = test_binary.with_extension("programs");
+        std::fs::create_dir_all(&directory).expect("the directory can be created");
         for program in ["etched", "etchedutl"] {
-            std::fs::copy(&this_test, directory.join(program)).expect("a copy");
+            std::fs::copy(&test_binary, directory.join(program))
+                .expect("the test binary can be copied");
         }
-        let path = directory.to_str().expect("UTF-8");
-        let said = refusal(&["archive", "--arch=amd64", "--arch=arm64", "--programs", path]);
-        std::fs::remove_dir_all(&directory).expect("removed");
-        assert!(said.contains("etched is no program for Linux on "), "{said}");
+        let path = directory.to_str().expect("the path is UTF-8");
+        let message =
+            error_message(&["archive", "--arch=amd64", "--arch=arm64", "--programs", path]);
+        std::fs::remove_dir_all(&directory).expect("the directory can be removed");
+        assert!(message.contains("etched is no program for Linux on "), "{message}");
     }
 }

@@ -10,7 +10,7 @@ use crate::files::TextFile;
 
 const CONSTANT: &str = "pub const ETCD_VERSION: &str = \"";
 /// The prefixes that precede the version number, outside of Go modules.
-const MARKS: [&str; 6] = [
+const PREFIXES: [&str; 6] = [
     "example.com/etcd:",
     "imageTag: ",
     "appVersion: ",
@@ -31,7 +31,7 @@ pub(crate) fn run() -> Result<(), String> {
         if text != file.text {
             let path = crate::root().join(&file.path);
             std::fs::write(path, text).map_err(|error| format!("{}: {error}", file.path))?;
-            println!("{} says {version}", file.path);
+            println!("updated {} to {version}", file.path);
         }
     }
     for module in MODULES {
@@ -47,10 +47,13 @@ pub(crate) fn run() -> Result<(), String> {
 /// Reports files that mention a different etcd version.
 pub(crate) fn check(files: &[TextFile]) -> Result<Vec<String>, String> {
     let version = version(files)?;
-    let other = files.iter().filter(|file| with_version(file, version) != file.text);
-    Ok(other
+    let outdated = files.iter().filter(|file| with_version(file, version) != file.text);
+    Ok(outdated
         .map(|file| {
-            format!("{} names an etcd other than {version}: cargo xtask etcd-version", file.path)
+            format!(
+                "{} mentions an etcd version other than {version}: run `cargo xtask etcd-version`",
+                file.path
+            )
         })
         .collect())
 }
@@ -61,7 +64,7 @@ fn version(files: &[TextFile]) -> Result<&str, String> {
         let (_, rest) = file.text.split_once(CONSTANT)?;
         rest.split('"').next()
     });
-    found.ok_or_else(|| "no source defines ETCD_VERSION".to_owned())
+    found.ok_or_else(|| "no source file defines ETCD_VERSION".to_owned())
 }
 
 fn with_version(file: &TextFile, version: &str) -> String {
@@ -72,27 +75,30 @@ fn with_version(file: &TextFile, version: &str) -> String {
     let line = |line: &str| {
         let is_tool = TOOLS.iter().any(|tool| line.contains(tool));
         let module = is_module && line.contains("go.etcd.io/etcd/") && !is_tool;
-        let marks = if module { &[" v"][..] } else { &MARKS[..] };
-        marks.iter().fold(line.to_owned(), |line, mark| replaced(&line, mark, version))
+        let prefixes = if module { &[" v"][..] } else { &PREFIXES[..] };
+        prefixes
+            .iter()
+            .fold(line.to_owned(), |line, prefix| replace_versions(&line, prefix, version))
     };
     file.text.split_inclusive('\n').map(line).collect()
 }
 
-/// Returns `line` with the version number after each `mark` replaced by `version`.
-fn replaced(line: &str, mark: &str, version: &str) -> String {
-    let mut parts = line.split(mark);
-    let mut whole = parts.next().unwrap_or_default().to_owned();
+/// Returns `line` with the version number after each `prefix` replaced by `version`.
+fn replace_versions(line: &str, prefix: &str, version: &str) -> String {
+    let mut parts = line.split(prefix);
+    let mut result = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let number = part.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(part.len());
-        let (old, rest) = part.split_at(number);
+        let version_end =
+            part.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(part.len());
+        let (old, rest) = part.split_at(version_end);
         let old = old.strip_suffix('.').map_or((old, ""), |old| (old, "."));
         let is_release = old.0.split('.').count() == 3;
-        whole += mark;
-        whole += if is_release { version } else { old.0 };
-        whole += old.1;
-        whole += rest;
+        result += prefix;
+        result += if is_release { version } else { old.0 };
+        result += old.1;
+        result += rest;
     }
-    whole
+    result
 }
 
 #[cfg(test)]

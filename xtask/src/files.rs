@@ -68,7 +68,7 @@ pub(crate) fn file(path: &str, text: &str) -> TextFile {
 
 /// Asserts that a rule found no violations.
 #[cfg(test)]
-pub(crate) fn nothing_in(failures: &[String]) {
+pub(crate) fn assert_no_failures(failures: &[String]) {
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
 }
 

@@ -38,9 +38,9 @@ use std::process::ExitCode;
 
 /// Runs the subcommand given on the command line.
 pub fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<String> = std::env::args().skip(1).collect();
     let (command, arguments) =
-        words.split_first().map_or(("", &[][..]), |(command, rest)| (command.as_str(), rest));
+        args.split_first().map_or(("", &[][..]), |(command, rest)| (command.as_str(), rest));
     let outcome = match command {
         #[cfg(feature = "codegen")]
         "codegen" => codegen::run(),

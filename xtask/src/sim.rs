@@ -19,7 +19,9 @@ enum Length {
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     match length(arguments)? {
         Length::Minutes(minutes) => {
-            println!("new seeds for {minutes} minutes in each test; a failure names its seed");
+            println!(
+                "running each test with new seeds for {minutes} minutes; a failure prints its seed"
+            );
             test("ETCHED_SIM_SECONDS", minutes * 60)
         }
         Length::Seeds(seeds) => test("ETCHED_SIM_SEEDS", seeds),
@@ -35,13 +37,13 @@ fn test(variable: &str, value: u64) -> Result<(), String> {
 }
 
 fn length(arguments: &[String]) -> Result<Length, String> {
-    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let (what, number) = match *words.as_slice() {
+    let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let (flag, number) = match *args.as_slice() {
         [] => return Ok(Length::Minutes(1)),
-        [what, number] => (what, number.parse().ok().filter(|number| *number > 0)),
+        [flag, number] => (flag, number.parse().ok().filter(|number| *number > 0)),
         _ => ("", None),
     };
-    let length = match what {
+    let length = match flag {
         "--minutes" => number.map(Length::Minutes),
         "--seeds" => number.map(Length::Seeds),
         _ => None,
@@ -55,14 +57,13 @@ mod tests {
 
     #[test]
     fn minutes_or_seeds_may_be_said() {
-        let said = |words: &[&str]| {
-            length(&words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>())
-        };
-        assert_eq!(said(&[]), Ok(Length::Minutes(1)));
-        assert_eq!(said(&["--minutes", "5"]), Ok(Length::Minutes(5)));
-        assert_eq!(said(&["--seeds", "1000"]), Ok(Length::Seeds(1000)));
-        for bad in [&["--minutes"][..], &["--seeds", "0"], &["7"], &["--minutes", "1", "x"]] {
-            assert!(said(bad).is_err(), "{bad:?}");
+        let parse =
+            |args: &[&str]| length(&args.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>());
+        assert_eq!(parse(&[]), Ok(Length::Minutes(1)));
+        assert_eq!(parse(&["--minutes", "5"]), Ok(Length::Minutes(5)));
+        assert_eq!(parse(&["--seeds", "1000"]), Ok(Length::Seeds(1000)));
+        for invalid in [&["--minutes"][..], &["--seeds", "0"], &["7"], &["--minutes", "1", "x"]] {
+            assert!(parse(invalid).is_err(), "{invalid:?}");
         }
     }
 }

@@ -77,13 +77,13 @@ pub(crate) fn skip(test: &str, capability: &str) -> Command {
 
 /// Fails if any tool is unavailable, with one line of advice per tool.
 pub(crate) fn require(tools: &[&Tool]) -> Result<(), String> {
-    let missing: Vec<String> = tools.iter().filter_map(|tool| tool.complaint()).collect();
+    let missing: Vec<String> = tools.iter().filter_map(|tool| tool.check()).collect();
     if missing.is_empty() { Ok(()) } else { Err(missing.join("\n")) }
 }
 
 impl Tool {
-    fn complaint(&self) -> Option<String> {
-        let (program, arguments) = self.probe.split_first().expect("a probe names its program");
+    fn check(&self) -> Option<String> {
+        let (program, arguments) = self.probe.split_first().expect("a probe is never empty");
         let output = command(".", program, arguments).output();
         match output {
             Ok(output) if output.status.success() => None,
@@ -93,7 +93,9 @@ impl Tool {
                 String::from_utf8_lossy(&output.stderr).trim(),
                 self.advice
             )),
-            Err(error) => Some(format!("`{program}` cannot be run ({error}): {}", self.advice)),
+            Err(error) => {
+                Some(format!("`{program}` could not be started ({error}): {}", self.advice))
+            }
         }
     }
 }
@@ -105,40 +107,45 @@ pub(crate) struct Conda {
     /// The program that the tests run.
     program: &'static str,
     /// The standard library packages for a Rust toolchain. If there are any, no other dependencies are installed.
-    parts: &'static [&'static str],
+    std_packages: &'static [&'static str],
 }
 
 /// The linter for GitHub workflow files.
 pub(crate) const ACTIONLINT: Conda =
-    Conda { name: "actionlint", version: "1.7.12", program: "actionlint", parts: &[] };
+    Conda { name: "actionlint", version: "1.7.12", program: "actionlint", std_packages: &[] };
 /// The tool that enforces `deny.toml`.
 pub(crate) const CARGO_DENY: Conda =
-    Conda { name: "cargo-deny", version: "0.19.0", program: "cargo-deny", parts: &[] };
+    Conda { name: "cargo-deny", version: "0.19.0", program: "cargo-deny", std_packages: &[] };
 /// The generator of the manual's website.
 pub(crate) const MDBOOK: Conda =
-    Conda { name: "mdbook", version: "0.5.2", program: "mdbook", parts: &[] };
+    Conda { name: "mdbook", version: "0.5.2", program: "mdbook", std_packages: &[] };
 /// The link checker for the website.
 pub(crate) const LYCHEE: Conda =
-    Conda { name: "lychee", version: "0.23.0", program: "lychee", parts: &[] };
+    Conda { name: "lychee", version: "0.23.0", program: "lychee", std_packages: &[] };
 /// zsh, for testing its completion script.
-pub(crate) const ZSH: Conda = Conda { name: "zsh", version: "5.9", program: "zsh", parts: &[] };
+pub(crate) const ZSH: Conda =
+    Conda { name: "zsh", version: "5.9", program: "zsh", std_packages: &[] };
 /// fish, for testing its completion script.
 pub(crate) const FISH: Conda =
-    Conda { name: "fish", version: "4.6.0", program: "fish", parts: &[] };
+    Conda { name: "fish", version: "4.6.0", program: "fish", std_packages: &[] };
 /// A Rust toolchain with the standard libraries for macOS on arm64 and for Windows. conda-forge does not provide the
 /// macOS library for the project's own Rust version.
 pub(crate) const RUST_FOR_OTHER_SYSTEMS: Conda = Conda {
     name: "rust",
     version: "1.96.0",
     program: "cargo",
-    parts: &[RUST_STD_HOST, "rust-std-aarch64-apple-darwin", "rust-std-x86_64-pc-windows-msvc"],
+    std_packages: &[
+        RUST_STD_HOST,
+        "rust-std-aarch64-apple-darwin",
+        "rust-std-x86_64-pc-windows-msvc",
+    ],
 };
 /// The latest Rust version for which conda-forge provides the standard library for macOS on amd64.
 pub(crate) const RUST_FOR_MACOS_AMD64: Conda = Conda {
     name: "rust",
     version: "1.94.0",
     program: "cargo",
-    parts: &[RUST_STD_HOST, "rust-std-x86_64-apple-darwin"],
+    std_packages: &[RUST_STD_HOST, "rust-std-x86_64-apple-darwin"],
 };
 const RUST_STD_HOST: &str = if cfg!(target_arch = "aarch64") {
     "rust-std-aarch64-unknown-linux-gnu"
@@ -159,18 +166,18 @@ impl Conda {
     /// Returns the commands that install the package. The list is empty if the package is already installed. Returns
     /// `None` if it cannot be installed on this machine.
     pub(crate) fn installation(&self) -> Option<Vec<Command>> {
-        let has = |part: &&str| {
-            let target = part.trim_start_matches("rust-std-");
+        let is_installed = |package: &&str| {
+            let target = package.trim_start_matches("rust-std-");
             self.directory().join("lib/rustlib").join(target).exists()
         };
-        if self.program().exists() && self.parts.iter().all(has) {
+        if self.program().exists() && self.std_packages.iter().all(is_installed) {
             return Some(Vec::new());
         }
         Command::new("micromamba").arg("--version").output().ok()?;
         let mut install = command(".", "micromamba", &["create", "--yes", "--quiet"]);
         install.args(["--override-channels", "--channel=conda-forge", "--prefix"]);
-        install.arg(self.directory()).args((!self.parts.is_empty()).then_some("--no-deps"));
-        let packages = std::iter::once(&self.name).chain(self.parts);
+        install.arg(self.directory()).args((!self.std_packages.is_empty()).then_some("--no-deps"));
+        let packages = std::iter::once(&self.name).chain(self.std_packages);
         install.args(packages.map(|name| format!("{name}={}", self.version)));
         Some(vec![install])
     }
@@ -194,15 +201,15 @@ pub(crate) fn command(directory: &str, program: &str, arguments: &[&str]) -> Com
 }
 
 /// Wraps `command` in the `outer` command, which receives it as trailing arguments.
-pub(crate) fn through(outer: &[&str], command: &Command) -> Command {
-    let mut whole = Command::new(outer[0]);
-    whole.args(&outer[1..]);
-    whole.arg(command.get_program()).args(command.get_args());
-    whole.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+pub(crate) fn wrap(outer: &[&str], command: &Command) -> Command {
+    let mut wrapped = Command::new(outer[0]);
+    wrapped.args(&outer[1..]);
+    wrapped.arg(command.get_program()).args(command.get_args());
+    wrapped.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     if let Some(directory) = command.get_current_dir() {
-        whole.current_dir(directory);
+        wrapped.current_dir(directory);
     }
-    whole
+    wrapped
 }
 
 /// Builds a command for the same `cargo` that runs xtask.
@@ -212,9 +219,9 @@ pub(crate) fn cargo(arguments: &[&str]) -> Command {
 }
 
 /// Builds a `go build` command for a package that the compat-tests module requires.
-pub(crate) fn go_build(package: &str, to: &Path) -> Command {
+pub(crate) fn go_build(package: &str, output_path: &Path) -> Command {
     let mut build = command("compat-tests", "go", &["build", "-o"]);
-    build.arg(to).arg(package);
+    build.arg(output_path).arg(package);
     build
 }
 

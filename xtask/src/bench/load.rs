@@ -13,15 +13,15 @@ use super::server::Server;
 pub(super) struct Part {
     pub(super) name: String,
     pub(super) operations: f64,
-    /// The number of losses, if the load counts them. `why` is the reason for the first loss.
+    /// The number of losses, if the load counts them. `first_error` is the reason for the first loss.
     pub(super) lost: f64,
-    pub(super) why: String,
+    pub(super) first_error: String,
     pub(super) seconds: f64,
     pub(super) per_second: f64,
     pub(super) p50_milliseconds: f64,
     pub(super) p99_milliseconds: f64,
     pub(super) p999_milliseconds: f64,
-    pub(super) most_milliseconds: f64,
+    pub(super) max_milliseconds: f64,
     /// The CPU time (user and system) of the server and of the load generator.
     pub(super) server_cpu_seconds: f64,
     pub(super) load_cpu_seconds: f64,
@@ -32,7 +32,7 @@ pub(super) struct Part {
 
 impl Part {
     /// Converts the server's or the generator's total CPU seconds to microseconds per operation.
-    pub(super) fn each(&self, seconds: f64) -> f64 {
+    pub(super) fn micros_per_op(&self, seconds: f64) -> f64 {
         seconds / self.operations.max(1.0) * 1e6
     }
 }
@@ -60,12 +60,12 @@ impl Report {
     /// Returns the phase with the given name.
     pub(super) fn part(&self, name: &str) -> Result<&Part, String> {
         let part = self.parts.iter().find(|part| part.name == name);
-        part.ok_or_else(|| format!("the load generator told no part {name:?}"))
+        part.ok_or_else(|| format!("the load report has no phase {name:?}"))
     }
 
     /// Returns the last phase.
     pub(super) fn last(&self) -> Result<&Part, String> {
-        self.parts.last().ok_or_else(|| "the load generator told no part".to_owned())
+        self.parts.last().ok_or_else(|| "the load report has no phases".to_owned())
     }
 
     pub(super) fn parts(&self) -> &[Part] {
@@ -74,7 +74,7 @@ impl Report {
 
     pub(super) fn value(&self, name: &str) -> Result<f64, String> {
         let value = self.values.get(name).copied();
-        value.ok_or_else(|| format!("the load generator told no {name:?}"))
+        value.ok_or_else(|| format!("the load report has no value {name:?}"))
     }
 }
 
@@ -95,21 +95,21 @@ pub(super) fn run_at(
     endpoint: &str,
     arguments: &[String],
 ) -> Result<Report, String> {
-    let is_flag = |word: &&String| word.starts_with('-');
-    let command = arguments.iter().find(|word| !is_flag(word));
+    let is_flag = |arg: &&String| arg.starts_with('-');
+    let command = arguments.iter().find(|arg| !is_flag(arg));
     let flags = arguments.iter().filter(is_flag);
     let output = Command::new(program)
-        .arg(command.ok_or("no command for the load generator")?)
+        .arg(command.ok_or("the load generator needs a command")?)
         .arg(format!("-endpoint={endpoint}"))
         .args(flags)
         .stdin(Stdio::null())
         .output()
         .map_err(|error| format!("{}: {error}", program.display()))?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("load {}: {}", arguments.join(" "), said.trim()));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("load {}: {}", arguments.join(" "), stderr.trim()));
     }
-    parse(&output.stdout).ok_or_else(|| format!("load {}: no report", arguments.join(" ")))
+    parse(&output.stdout).ok_or_else(|| format!("load {}: invalid report", arguments.join(" ")))
 }
 
 fn parse(report: &[u8]) -> Option<Report> {
@@ -128,13 +128,13 @@ fn part(part: &Value) -> Option<Part> {
         name: part["name"].as_str()?.to_owned(),
         operations: number("operations")?,
         lost: number("lost")?,
-        why: part["first_error"].as_str().unwrap_or_default().to_owned(),
+        first_error: part["first_error"].as_str().unwrap_or_default().to_owned(),
         seconds: number("seconds")?,
         per_second: number("per_second")?,
         p50_milliseconds: number("p50_ms")?,
         p99_milliseconds: number("p99_ms")?,
         p999_milliseconds: number("p999_ms")?,
-        most_milliseconds: number("max_ms")?,
+        max_milliseconds: number("max_ms")?,
         server_cpu_seconds: number("server_cpu_seconds")?,
         load_cpu_seconds: number("load_cpu_seconds")?,
         memory_before: number("memory_before_bytes")?,

@@ -66,15 +66,15 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     }
     let options = Options::parse(arguments)?;
     if let Some(file) = &options.from {
-        return again(file, &options);
+        return show_saved(file, &options);
     }
     let programs = build()?;
-    let about = page::about(&programs, &options.scale)?;
+    let about = page::describe_run(&programs, &options.scale)?;
     let mut bench = Bench {
         programs,
         rates: Rates::default(),
         table: Table::new(options.scale.is_full(), about),
-        began: Instant::now(),
+        started: Instant::now(),
         command: format!("cargo xtask bench {}", arguments.join(" ")),
         options,
     };
@@ -83,7 +83,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
 }
 
 /// Prints the saved results of an earlier run.
-fn again(file: &Path, options: &Options) -> Result<(), String> {
+fn show_saved(file: &Path, options: &Options) -> Result<(), String> {
     let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
     let text = std::fs::read_to_string(file).map_err(|error| failed(&error))?;
     let table = Table::saved(&serde_json::from_str(&text).map_err(|error| failed(&error))?);
@@ -97,7 +97,7 @@ struct Bench {
     programs: Programs,
     rates: Rates,
     table: Table,
-    began: Instant,
+    started: Instant,
     /// The command line, which is saved with the results.
     command: String,
 }
@@ -110,16 +110,16 @@ impl Bench {
             let order = if round % 2 == 0 { [1, 0] } else { [0, 1] };
             for group in &GROUPS {
                 let chosen = self.options.chosen(group, round);
-                let together = if group.many_clients { 1 } else { chosen.len().max(1) };
+                let chunk_size = if group.many_clients { 1 } else { chosen.len().max(1) };
                 let mut stores = [None, None];
-                for (turn, server) in
-                    chosen.chunks(together).flat_map(|turn| order.map(|server| (turn, server)))
+                for (batch, server) in
+                    chosen.chunks(chunk_size).flat_map(|batch| order.map(|server| (batch, server)))
                 {
                     if server == ETCD && self.options.without_etcd {
                         continue;
                     }
                     self.wait()?;
-                    let store = self.turn(group, turn, server, round, stores[server].take());
+                    let store = self.run_batch(group, batch, server, round, stores[server].take());
                     stores[server] = store.filter(|_| group.many_clients);
                     // Save as we go, so that an interrupted run does not lose an hour of results.
                     self.save()?;
@@ -137,7 +137,7 @@ impl Bench {
 
     /// Runs some scenarios of a group on one server, and returns the resulting `Store`. The group's data is loaded
     /// before the first scenario, and again after a failure.
-    fn turn(
+    fn run_batch(
         &mut self,
         group: &Group,
         chosen: &[&Scenario],
@@ -146,20 +146,20 @@ impl Bench {
         mut store: Option<Store>,
     ) -> Option<Store> {
         for scenario in chosen {
-            self.say(&format!("round {} {:6} {} ...", round + 1, SERVERS[server], scenario.name));
-            let began = Instant::now();
-            let prepared = store.take().map_or_else(|| self.prepared(group, server), Ok);
+            self.log(&format!("round {} {:6} {} ...", round + 1, SERVERS[server], scenario.name));
+            let started = Instant::now();
+            let prepared = store.take().map_or_else(|| self.prepare_store(group, server), Ok);
             let outcome = prepared.and_then(|mut store| {
-                let said = self.scenario(scenario, server, &mut store)?;
-                Ok((store, said))
+                let summary = self.scenario(scenario, server, &mut store)?;
+                Ok((store, summary))
             });
             match outcome {
-                Ok((left, said)) => {
-                    self.say(&format!("    {said} ({:.1} s)", began.elapsed().as_secs_f64()));
-                    store = Some(left);
+                Ok((used_store, summary)) => {
+                    self.log(&format!("    {summary} ({:.1} s)", started.elapsed().as_secs_f64()));
+                    store = Some(used_store);
                 }
                 Err(error) => {
-                    self.say(&format!("    FAILED: {error}"));
+                    self.log(&format!("    FAILED: {error}"));
                     self.table.fail(scenario.name, server, &error);
                 }
             }
@@ -177,9 +177,9 @@ impl Bench {
         let mut run = self.run(store, scenario.name, server);
         let outcome = (scenario.run)(&mut run);
         let figures = run.figures;
-        let said: Vec<String> = figures.iter().take(4).map(said).collect();
+        let summary: Vec<String> = figures.iter().take(4).map(format_figure).collect();
         self.table.add(scenario, server, figures);
-        outcome.map(|()| said.join(", "))
+        outcome.map(|()| summary.join(", "))
     }
 
     fn run<'a>(
@@ -199,7 +199,7 @@ impl Bench {
         }
     }
 
-    fn prepared(&mut self, group: &Group, server: usize) -> Result<Store, String> {
+    fn prepare_store(&mut self, group: &Group, server: usize) -> Result<Store, String> {
         let directory =
             tools::target().join("bench").join(format!("run-{}-{server}", std::process::id()));
         let mut store = Store::new(&self.programs.servers[server], directory)?;
@@ -209,9 +209,9 @@ impl Bench {
     }
 
     /// Prints a progress message with the elapsed time.
-    fn say(&self, what: &str) {
-        let seconds = self.began.elapsed().as_secs();
-        eprintln!("{:3}:{:02} {what}", seconds / 60, seconds % 60);
+    fn log(&self, description: &str) {
+        let seconds = self.started.elapsed().as_secs();
+        eprintln!("{:3}:{:02} {description}", seconds / 60, seconds % 60);
     }
 
     /// Writes the results so far to the JSON file.
@@ -225,7 +225,7 @@ impl Bench {
     fn report(&self) -> Result<(), String> {
         println!("{:?}", self.options.scale);
         println!("{}", self.table.text());
-        println!("each round's figures: {}", self.options.json.display());
+        println!("results of each round: {}", self.options.json.display());
         if self.options.write {
             return write_page(&self.table);
         }
@@ -233,7 +233,7 @@ impl Bench {
             (0, 0) => Ok(()),
             (failures, 0) => Err(format!("{failures} scenarios failed")),
             (failures, missed) => Err(format!(
-                "{failures} scenarios failed, and {missed} figures of many clients are worse than they may be"
+                "{failures} scenarios failed, and {missed} many-clients results missed their targets"
             )),
         }
     }
@@ -248,12 +248,12 @@ fn write_page(table: &Table) -> Result<(), String> {
     let text =
         std::fs::read_to_string(&from).map_err(|error| format!("{}: {error}", from.display()))?;
     let to = if table.full { from } else { tools::target().join("PERFORMANCE.md") };
-    println!("tables: {}", to.display());
+    println!("writing the tables to {}", to.display());
     write(&to, &page::fill(&text, table)?)
 }
 
-fn said(figure: &scenarios::Figure) -> String {
-    format!("{} {} {}", figure.name, table::shown(figure.value), figure.unit)
+fn format_figure(figure: &scenarios::Figure) -> String {
+    format!("{} {} {}", figure.name, table::format_number(figure.value), figure.unit)
 }
 
 fn write(file: &Path, text: &str) -> Result<(), String> {

@@ -39,29 +39,29 @@ pub(super) struct Options {
 
 impl Options {
     pub(super) fn parse(arguments: &[String]) -> Result<Self, String> {
-        let said = |word: &str| arguments.iter().any(|argument| argument == word);
-        let page = said(PAGE);
-        let write = page || said(HEADLINE) || said(WRITE);
+        let has_arg = |arg: &str| arguments.iter().any(|argument| argument == arg);
+        let page = has_arg(PAGE);
+        let write = page || has_arg(HEADLINE) || has_arg(WRITE);
         let scale = if write { Scale::PAGE } else { Scale::FULL };
         let mut options = Self {
-            scale: if said("--short") { Scale::SHORT } else { scale },
+            scale: if has_arg("--short") { Scale::SHORT } else { scale },
             json: tools::target().join("bench.json"),
             from: None,
             page,
             write,
-            without_etcd: said(WITHOUT_ETCD),
+            without_etcd: has_arg(WITHOUT_ETCD),
             before: None,
             names: Vec::new(),
             only: String::new(),
         };
-        let mut words = arguments.iter();
-        while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or_else(|| format!("{word} wants a word after it"));
+        let mut args = arguments.iter();
+        while let Some(arg) = args.next() {
+            let mut value = || args.next().ok_or_else(|| format!("{arg} requires a value"));
             let mut number = || {
                 let number = value()?.parse::<u64>().ok().filter(|number| *number > 0);
-                number.ok_or_else(|| format!("{word} wants a number above 0"))
+                number.ok_or_else(|| format!("{arg} requires a positive number"))
             };
-            match word.as_str() {
+            match arg.as_str() {
                 "--short" | PAGE | WRITE | WITHOUT_ETCD => {}
                 HEADLINE => options.names.push(page::HEADLINE.to_owned()),
                 "--rounds" => options.scale.rounds = number()?,
@@ -81,7 +81,12 @@ impl Options {
                 "--only" => options.only = value()?.to_owned(),
                 "--strace" => options.names.push("durability".to_owned()),
                 name if is_known(name) => options.names.push(name.to_owned()),
-                _ => return Err(format!("{word:?} is no option, and no scenario of\n{}", list())),
+                _ => {
+                    return Err(format!(
+                        "unknown option or scenario {arg:?}; the scenarios are:\n{}",
+                        list()
+                    ));
+                }
             }
         }
         if options.write && options.without_etcd {
@@ -94,7 +99,9 @@ impl Options {
     pub(super) fn chosen(&self, group: &Group, round: u64) -> Vec<&'static Scenario> {
         if self.page {
             let scenarios = group.scenarios.iter();
-            return scenarios.filter(|one| page::wants(group.name, one, round)).collect();
+            return scenarios
+                .filter(|scenario| page::is_needed(group.name, scenario, round))
+                .collect();
         }
         let named = |name: &str| self.names.iter().any(|chosen| chosen == name);
         let all = if group.many_clients {
@@ -120,7 +127,9 @@ fn list() -> String {
     for group in &GROUPS {
         lines.push(group.name.to_owned());
         let scenarios = group.scenarios.iter();
-        lines.extend(scenarios.map(|scenario| format!("  {:16} {}", scenario.name, scenario.what)));
+        lines.extend(
+            scenarios.map(|scenario| format!("  {:16} {}", scenario.name, scenario.description)),
+        );
     }
     lines.join("\n")
 }
@@ -130,8 +139,8 @@ mod tests {
     use super::*;
 
     fn options(line: &str) -> Result<Options, String> {
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        Options::parse(&words)
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        Options::parse(&args)
     }
 
     fn chosen(line: &str, round: u64) -> Vec<&'static str> {

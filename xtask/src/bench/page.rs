@@ -9,7 +9,7 @@ use std::process::Command;
 
 use super::scenarios::{Scale, Scenario};
 use super::store::Programs;
-use super::table::{SERVERS, Table, markdown, shown};
+use super::table::{SERVERS, Table, format_number, markdown};
 
 pub(super) const DOCUMENT: &str = "docs/PERFORMANCE.md";
 
@@ -245,7 +245,7 @@ const GRIDS: [Grid; 7] = [
 ];
 
 /// Whether the page uses results from this scenario, and the scenario runs in this round.
-pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
+pub(super) fn is_needed(group: &str, scenario: &Scenario, round: u64) -> bool {
     let runs = round == 0 || REPEATED.contains(&group) && round < scenario.rounds;
     let grids = GRIDS.iter().flat_map(|grid| grid.rows).map(|(_, name)| *name);
     let lists = LISTS.iter().flat_map(|(_, lines)| *lines).map(|line| line.scenario);
@@ -253,13 +253,15 @@ pub(super) fn wants(group: &str, scenario: &Scenario, round: u64) -> bool {
 }
 
 /// Describes the run for the performance page.
-pub(super) fn about(programs: &Programs, scale: &Scale) -> Result<String, String> {
+pub(super) fn describe_run(programs: &Programs, scale: &Scale) -> Result<String, String> {
     let [etched, etcd] = [("etched", 0), ("etcd", 1)].map(|(name, server)| {
         let output = Command::new(&programs.servers[server]).arg("--version").output();
         let output = output.map_err(|error| format!("{name} --version: {error}"))?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let version = text.lines().find_map(|line| line.strip_prefix(&format!("{name} Version: ")));
-        version.map(|version| format!("{name} {version}")).ok_or(format!("{name} has no version"))
+        version
+            .map(|version| format!("{name} {version}"))
+            .ok_or(format!("{name} --version printed no version"))
     });
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     Ok(format!(
@@ -285,7 +287,7 @@ pub(super) fn fill(page: &str, table: &Table) -> Result<String, String> {
             (Some(old), Some(blank)) if line == blank => format!("{old}\n"),
             _ => format!("{line}\n"),
         });
-        text = crate::compat::replaced(&text, name, &lines.collect::<String>())
+        text = crate::compat::replace_table(&text, name, &lines.collect::<String>())
             .map_err(|error| format!("{DOCUMENT}: {error}"))?;
     }
     Ok(text)
@@ -294,25 +296,25 @@ pub(super) fn fill(page: &str, table: &Table) -> Result<String, String> {
 /// Returns the name and rendered text of each table.
 fn tables(table: &Table) -> impl Iterator<Item = (&'static str, String)> {
     let lists = LISTS.iter().map(|(name, lines)| (*name, list(table, lines)));
-    let grids = GRIDS.iter().map(|each| (each.name, grid(table, each)));
+    let grids = GRIDS.iter().map(|layout| (layout.name, grid(table, layout)));
     let others = [(HEADLINE, headline(table)), ("run", table.about.clone())];
     lists.chain(grids).chain(others)
 }
 
 fn headline(table: &Table) -> String {
     let rows = HEADLINE_RATES.iter().map(|rate| {
-        let of_rate = |(_, figure): &(&str, &str)| {
+        let rate_cell = |(_, figure): &(&str, &str)| {
             cell(numbers(table, HEADLINE, &format!("{figure} at {rate}/s")))
         };
         std::iter::once(format!("{rate} writes per second"))
-            .chain(HEADLINE_FIGURES.iter().map(of_rate))
+            .chain(HEADLINE_FIGURES.iter().map(rate_cell))
             .collect()
     });
     let [ours, theirs] = SERVERS;
     let both = format!("{ours} / {theirs} = ratio");
-    let head: Vec<&str> =
+    let header: Vec<&str> =
         std::iter::once(&*both).chain(HEADLINE_FIGURES.map(|(title, _)| title)).collect();
-    markdown(&head, rows)
+    markdown(&header, rows)
 }
 
 fn list(table: &Table, lines: &[Line]) -> String {
@@ -329,17 +331,20 @@ fn list(table: &Table, lines: &[Line]) -> String {
 
 fn grid(table: &Table, grid: &Grid) -> String {
     let [ours, theirs] = SERVERS;
-    let compares = grid.rows.iter().any(|(_, scenario)| {
+    let has_etcd_results = grid.rows.iter().any(|(_, scenario)| {
         grid.columns.iter().any(|(_, figure)| !numbers(table, scenario, figure)[1].is_nan())
     });
-    let mut head =
-        vec![if compares { format!("{ours} / {theirs} = ratio") } else { "workload".to_owned() }];
-    head.extend(grid.columns.iter().map(|(title, _)| (*title).to_owned()));
+    let mut header = vec![if has_etcd_results {
+        format!("{ours} / {theirs} = ratio")
+    } else {
+        "workload".to_owned()
+    }];
+    header.extend(grid.columns.iter().map(|(title, _)| (*title).to_owned()));
     let rows = grid.rows.iter().map(|(load, scenario)| {
         let cells = grid.columns.iter().map(|(_, figure)| cell(numbers(table, scenario, figure)));
         std::iter::once((*load).to_owned()).chain(cells).collect()
     });
-    markdown(&head, rows)
+    markdown(&header, rows)
 }
 
 fn cell([ours, theirs, ratio]: [f64; 3]) -> String {
@@ -366,7 +371,7 @@ fn readable(number: f64) -> String {
             let zeros = -tiny.log10().floor() as usize;
             format!("{tiny:.zeros$}")
         }
-        other => shown(other),
+        other => format_number(other),
     }
 }
 
@@ -378,8 +383,8 @@ fn grouped(number: u64) -> String {
 
 /// Returns both medians and their ratio, or NaN if they are missing.
 fn numbers(table: &Table, scenario: &str, figure: &str) -> [f64; 3] {
-    let is_it = |row: &&super::table::Row| row.scenario == scenario && row.figure == figure;
-    table.rows.iter().find(is_it).map_or([f64::NAN; 3], |row| {
+    let is_match = |row: &&super::table::Row| row.scenario == scenario && row.figure == figure;
+    table.rows.iter().find(is_match).map_or([f64::NAN; 3], |row| {
         let [ours, theirs] = row.medians();
         [ours, theirs, row.ratio()]
     })

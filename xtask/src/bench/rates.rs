@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// The fraction of etcd's maximum throughput. At saturation, latency mostly reflects the queue length. Far below
 /// saturation, latency reveals little.
-const PART_OF_MAXIMUM: f64 = 0.7;
+const FRACTION_OF_MAXIMUM: f64 = 0.7;
 
 /// The request rate for each scenario. etcd's first round determines the rate, which both servers then use in every
 /// round.
@@ -22,10 +22,12 @@ impl Rates {
         maximum: f64,
     ) -> Result<f64, String> {
         if is_etcd && maximum > 0.0 {
-            self.known.entry(scenario).or_insert(maximum * PART_OF_MAXIMUM);
+            self.known.entry(scenario).or_insert(maximum * FRACTION_OF_MAXIMUM);
         }
         let known = self.known.get(scenario).copied();
-        known.ok_or_else(|| "etcd's maximum is not known, so there is no rate to offer".to_owned())
+        known.ok_or_else(|| {
+            "cannot choose a request rate without etcd's maximum throughput".to_owned()
+        })
     }
 }
 

@@ -22,7 +22,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// A running server or cluster, and its startup time.
 pub(super) struct Server {
     members: Vec<Child>,
-    places: Vec<Place>,
+    configs: Vec<MemberConfig>,
     binary: PathBuf,
     /// The client `host:port` of each member, separated by commas.
     pub(super) endpoint: String,
@@ -31,7 +31,7 @@ pub(super) struct Server {
 }
 
 /// A member's listen addresses and data directory.
-struct Place {
+struct MemberConfig {
     name: String,
     client: String,
     peer: String,
@@ -42,14 +42,14 @@ struct Place {
     health: String,
 }
 
-impl Place {
+impl MemberConfig {
     /// Allocates free ports for `members` members. A single member uses `data_dir` itself as its data directory.
     fn all(
         members: usize,
         data_dir: &Path,
         certificates: Option<PathBuf>,
     ) -> Result<Vec<Self>, String> {
-        let place = |number| {
+        let config = |number| {
             let name = format!("bench{number}");
             let client = free_port()?;
             let peer = free_port()?;
@@ -61,7 +61,7 @@ impl Place {
             };
             Ok(Self { name, client, peer, data_dir, certificates: certificates.clone(), health })
         };
-        (0..members).map(place).collect()
+        (0..members).map(config).collect()
     }
 
     fn url(&self, address: &str) -> String {
@@ -88,9 +88,9 @@ impl Place {
 
     fn start(&self, wrapper: &[String], binary: &Path, cluster: &str) -> Result<Child, String> {
         let directory = self.data_dir.parent().unwrap_or(&self.data_dir);
-        let said = |error: std::io::Error| format!("{}: {error}", directory.display());
-        std::fs::create_dir_all(directory).map_err(said)?;
-        let file = File::create(self.log()).map_err(said)?;
+        let with_path = |error: std::io::Error| format!("{}: {error}", directory.display());
+        std::fs::create_dir_all(directory).map_err(with_path)?;
+        let file = File::create(self.log()).map_err(with_path)?;
         let mut command = Command::new(wrapper.first().map_or(binary.as_os_str(), OsStr::new));
         if let Some((_, arguments)) = wrapper.split_first() {
             command.args(arguments).arg(binary);
@@ -112,50 +112,50 @@ impl Place {
 impl Server {
     /// Starts `members` members with etcd's flags and otherwise default settings, and waits until all are serving. A
     /// wrapper command must `exec` the server, because the spawned process is the one that is measured and stopped.
-    pub(super) fn start_under(
+    pub(super) fn start_wrapped(
         wrapper: &[String],
         binary: &Path,
         data_dir: &Path,
         members: usize,
         certificates: Option<PathBuf>,
     ) -> Result<Self, String> {
-        let places = Place::all(members, data_dir, certificates)?;
-        let endpoints: Vec<&str> = places.iter().map(|place| place.client.as_str()).collect();
+        let configs = MemberConfig::all(members, data_dir, certificates)?;
+        let endpoints: Vec<&str> = configs.iter().map(|config| config.client.as_str()).collect();
         let endpoint = endpoints.join(",");
         let binary = binary.to_owned();
         let mut server =
-            Self { members: Vec::new(), places, binary, endpoint, ready_after: Duration::ZERO };
-        let began = Instant::now();
-        for place in &server.places {
-            server.members.push(place.start(wrapper, &server.binary, &server.cluster())?);
+            Self { members: Vec::new(), configs, binary, endpoint, ready_after: Duration::ZERO };
+        let started = Instant::now();
+        for config in &server.configs {
+            server.members.push(config.start(wrapper, &server.binary, &server.cluster())?);
         }
-        for (member, place) in server.members.iter_mut().zip(&server.places) {
-            while !is_healthy(&place.health) {
-                let ended = member.try_wait().map_err(|error| error.to_string())?;
-                if ended.is_some() || began.elapsed() > START_LIMIT {
-                    let said = std::fs::read_to_string(place.log()).unwrap_or_default();
-                    let last = said.lines().next_back().unwrap_or_default();
+        for (member, config) in server.members.iter_mut().zip(&server.configs) {
+            while !is_healthy(&config.health) {
+                let exit_status = member.try_wait().map_err(|error| error.to_string())?;
+                if exit_status.is_some() || started.elapsed() > START_LIMIT {
+                    let log = std::fs::read_to_string(config.log()).unwrap_or_default();
+                    let last = log.lines().next_back().unwrap_or_default();
                     return Err(format!(
-                        "{} does not become ready: {last}",
+                        "{} did not become ready: {last}",
                         server.binary.display()
                     ));
                 }
                 std::thread::sleep(READY_POLL);
             }
         }
-        server.ready_after = began.elapsed();
+        server.ready_after = started.elapsed();
         Ok(server)
     }
 
     /// Returns the member list in the format of `--initial-cluster`.
     fn cluster(&self) -> String {
-        let name = |place: &Place| format!("{}={}", place.name, place.url(&place.peer));
-        self.places.iter().map(name).collect::<Vec<_>>().join(",")
+        let name = |config: &MemberConfig| format!("{}={}", config.name, config.url(&config.peer));
+        self.configs.iter().map(name).collect::<Vec<_>>().join(",")
     }
 
     /// Returns the directory with the client certificates, if TLS is enabled.
     pub(super) fn certificates(&self) -> Option<&Path> {
-        self.places.first()?.certificates.as_deref()
+        self.configs.first()?.certificates.as_deref()
     }
 
     /// Kills a member, and waits for it to exit.
@@ -166,7 +166,7 @@ impl Server {
 
     /// Restarts a stopped member, without waiting for it to become ready.
     pub(super) fn start_member(&mut self, number: usize) -> Result<(), String> {
-        let member = self.places[number].start(&[], &self.binary, &self.cluster())?;
+        let member = self.configs[number].start(&[], &self.binary, &self.cluster())?;
         self.members[number] = member;
         Ok(())
     }
@@ -178,26 +178,26 @@ impl Server {
         data_dir: &Path,
         announce: impl FnOnce(&str) -> Result<(), String>,
     ) -> Result<(Self, Instant), String> {
-        let mut place = Place::all(1, data_dir, None)?.remove(0);
-        "new".clone_into(&mut place.name);
-        let peer = place.url(&place.peer);
+        let mut config = MemberConfig::all(1, data_dir, None)?.remove(0);
+        "new".clone_into(&mut config.name);
+        let peer = config.url(&config.peer);
         announce(&peer)?;
         let wrapper = ["env", "ETCD_INITIAL_CLUSTER_STATE=existing", "ETCD_QUOTA_BACKEND_BYTES=-1"];
         let cluster = format!("{},new={peer}", self.cluster());
-        let began = Instant::now();
-        let members = vec![place.start(&wrapper.map(str::to_owned), &self.binary, &cluster)?];
-        let endpoint = place.client.clone();
+        let started = Instant::now();
+        let members = vec![config.start(&wrapper.map(str::to_owned), &self.binary, &cluster)?];
+        let endpoint = config.client.clone();
         let binary = self.binary.clone();
         Ok((
-            Self { members, places: vec![place], binary, endpoint, ready_after: Duration::ZERO },
-            began,
+            Self { members, configs: vec![config], binary, endpoint, ready_after: Duration::ZERO },
+            started,
         ))
     }
 
     /// Whether a member's process has exited.
-    pub(super) fn has_ended(&mut self, number: usize) -> Result<bool, String> {
-        let ended = self.members[number].try_wait().map_err(|error| error.to_string())?;
-        Ok(ended.is_some())
+    pub(super) fn has_exited(&mut self, number: usize) -> Result<bool, String> {
+        let exit_status = self.members[number].try_wait().map_err(|error| error.to_string())?;
+        Ok(exit_status.is_some())
     }
 
     /// Returns the process IDs, in the order of the endpoints.
@@ -217,14 +217,14 @@ impl Server {
             let bytes = counts
                 .lines()
                 .find_map(|line| line.strip_prefix("write_bytes: ")?.parse::<f64>().ok());
-            bytes.ok_or_else(|| format!("/proc/{pid}/io is not as expected"))
+            bytes.ok_or_else(|| format!("/proc/{pid}/io has an unexpected format"))
         };
         self.pids().into_iter().map(written).sum()
     }
 
     /// Returns the members' total current or peak resident memory, in bytes.
-    pub(super) fn memory(&self, which: Memory) -> Result<f64, String> {
-        self.pids().into_iter().map(|pid| memory(pid, which)).sum()
+    pub(super) fn memory(&self, kind: Memory) -> Result<f64, String> {
+        self.pids().into_iter().map(|pid| memory(pid, kind)).sum()
     }
 
     /// Sends SIGTERM, and returns how long the server took to exit.
@@ -238,7 +238,7 @@ impl Server {
     }
 
     fn signal(mut self, name: &str) -> Result<Duration, String> {
-        let began = Instant::now();
+        let started = Instant::now();
         let pids: Vec<String> = self.pids().iter().map(u32::to_string).collect();
         let script = format!("kill -{name} {}", pids.join(" "));
         let sent = Command::new("sh").args(["-c", &script]).status();
@@ -248,7 +248,7 @@ impl Server {
         for member in &mut self.members {
             member.wait().map_err(|error| error.to_string())?;
         }
-        Ok(began.elapsed())
+        Ok(started.elapsed())
     }
 }
 
@@ -270,20 +270,20 @@ pub(super) enum Memory {
 }
 
 /// Returns the current or peak resident memory of a process, in bytes.
-pub(super) fn memory(pid: u32, which: Memory) -> Result<f64, String> {
-    let field = match which {
+pub(super) fn memory(pid: u32, kind: Memory) -> Result<f64, String> {
+    let field = match kind {
         Memory::Now => "VmRSS:",
         Memory::Peak => "VmHWM:",
     };
     let status = read(&format!("/proc/{pid}/status"))?;
     let kibibytes = status.lines().find_map(|line| line.strip_prefix(field));
     let number = kibibytes.and_then(|rest| rest.split_whitespace().next()?.parse::<f64>().ok());
-    number.map(|number| number * 1024.0).ok_or_else(|| format!("no {field} in the status"))
+    number.map(|number| number * 1024.0).ok_or_else(|| format!("/proc/{pid}/status has no {field}"))
 }
 
 /// Whether a server answers `/health` with 200, which it does after a linearizable read.
 fn is_healthy(endpoint: &str) -> bool {
-    let ask = || -> std::io::Result<String> {
+    let probe = || -> std::io::Result<String> {
         let mut connection = TcpStream::connect(endpoint)?;
         connection.set_read_timeout(Some(START_LIMIT))?;
         let request =
@@ -293,7 +293,7 @@ fn is_healthy(endpoint: &str) -> bool {
         connection.read_to_string(&mut response)?;
         Ok(response)
     };
-    ask().is_ok_and(|response| response.starts_with("HTTP/1.1 200 "))
+    probe().is_ok_and(|response| response.starts_with("HTTP/1.1 200 "))
 }
 
 /// Returns the CPU time (user and system) from a `stat` file, in seconds.
@@ -305,7 +305,9 @@ fn cpu_seconds(path: &str) -> Result<f64, String> {
         let at = |index: usize| fields.get(index - 2)?.parse::<f64>().ok();
         Some(at(13)? + at(14)?)
     });
-    ticks.map(|ticks| ticks / TICKS_PER_SECOND).ok_or_else(|| format!("{path} is not as expected"))
+    ticks
+        .map(|ticks| ticks / TICKS_PER_SECOND)
+        .ok_or_else(|| format!("{path} has an unexpected format"))
 }
 
 fn read(path: &str) -> Result<String, String> {
@@ -316,12 +318,12 @@ fn read(path: &str) -> Result<String, String> {
 /// process could still take it first, in which case startup reports an error.
 pub(super) fn free_port() -> Result<u16, String> {
     static NEXT: AtomicU16 = AtomicU16::new(0);
-    let own = (std::process::id() as u16).wrapping_mul(97);
-    let mut tried = PORTS.map(|_| {
+    let offset = (std::process::id() as u16).wrapping_mul(97);
+    let mut candidates = PORTS.map(|_| {
         let next = NEXT.fetch_add(1, Ordering::Relaxed);
-        PORTS.start + own.wrapping_add(next) % (PORTS.end - PORTS.start)
+        PORTS.start + offset.wrapping_add(next) % (PORTS.end - PORTS.start)
     });
-    tried
+    candidates
         .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
         .ok_or_else(|| "no free port".to_owned())
 }
@@ -336,13 +338,13 @@ pub(super) fn bytes_on_disk(directory: &Path) -> Result<f64, String> {
 
 /// Lists all files in a directory, recursively.
 fn files(directory: &Path) -> Result<Vec<PathBuf>, String> {
-    let mut open = vec![directory.to_owned()];
+    let mut pending = vec![directory.to_owned()];
     let mut files = Vec::new();
-    while let Some(directory) = open.pop() {
+    while let Some(directory) = pending.pop() {
         let entries = std::fs::read_dir(&directory).map_err(|error| error.to_string())?;
         for entry in entries.map_while(Result::ok) {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                open.push(entry.path());
+                pending.push(entry.path());
             } else {
                 files.push(entry.path());
             }

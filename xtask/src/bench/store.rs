@@ -63,7 +63,7 @@ impl Store {
         self.start_with(&[], 1)
     }
 
-    pub(super) fn start_under(&mut self, wrapper: &[String]) -> Result<(), String> {
+    pub(super) fn start_wrapped(&mut self, wrapper: &[String]) -> Result<(), String> {
         self.start_with(wrapper, 1)
     }
 
@@ -74,7 +74,11 @@ impl Store {
 
     /// Replaces the server and its data with a new cluster. Each member is started through `wrapper`, which must `exec`
     /// it.
-    pub(super) fn start_anew(&mut self, wrapper: &[String], members: usize) -> Result<(), String> {
+    pub(super) fn reset_and_start(
+        &mut self,
+        wrapper: &[String],
+        members: usize,
+    ) -> Result<(), String> {
         self.server = None;
         let data = self.data_dir();
         std::fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
@@ -87,27 +91,27 @@ impl Store {
             self.quota.into_iter().flat_map(quota).chain(wrapper.to_vec()).collect();
         let certificates = self.has_tls.then(|| self.directory.clone());
         let server =
-            Server::start_under(&wrapper, &self.binary, &self.data_dir(), members, certificates)?;
+            Server::start_wrapped(&wrapper, &self.binary, &self.data_dir(), members, certificates)?;
         self.server = Some(server);
         Ok(())
     }
 
     pub(super) fn server(&self) -> Result<&Server, String> {
-        self.server.as_ref().ok_or_else(|| "no server runs".to_owned())
+        self.server.as_ref().ok_or_else(|| "no server is running".to_owned())
     }
 
     pub(super) fn server_mut(&mut self) -> Result<&mut Server, String> {
-        self.server.as_mut().ok_or_else(|| "no server runs".to_owned())
+        self.server.as_mut().ok_or_else(|| "no server is running".to_owned())
     }
 
     /// Stops the server gracefully, and returns how long that took.
     pub(super) fn stop(&mut self) -> Result<Duration, String> {
-        self.server.take().ok_or("no server runs")?.stop()
+        self.server.take().ok_or("no server is running")?.stop()
     }
 
     /// Kills the server.
     pub(super) fn kill(&mut self) -> Result<Duration, String> {
-        self.server.take().ok_or("no server runs")?.kill()
+        self.server.take().ok_or("no server is running")?.kill()
     }
 }
 

@@ -14,7 +14,7 @@ const REQUEST_BYTES_MIN: i64 = 200;
 /// batched: etcd writes two window updates and a ping in 47 bytes.
 const RESPONSE_BYTES_MIN: i64 = 56;
 /// Both servers keep their WAL files in a directory with this name.
-const LOG: &str = "/wal/";
+const WAL_DIRECTORY: &str = "/wal/";
 
 /// One system call, with the positions in the trace at which it began and ended.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,15 +38,15 @@ impl Trace {
     pub(super) fn parse(text: &str) -> Self {
         let mut trace = Self::default();
         let mut open: BTreeMap<&str, Call> = BTreeMap::new();
-        for (at, line) in text.lines().enumerate() {
+        for (position, line) in text.lines().enumerate() {
             let Some((thread, rest)) = line.split_once(' ') else { continue };
             let rest = rest.trim_start();
             if rest.starts_with("<... ") {
                 let call = open.remove(thread);
                 if let (Some(call), Some(result)) = (call, result(rest)) {
-                    trace.calls.push(Call { ended: at, result, ..call });
+                    trace.calls.push(Call { ended: position, result, ..call });
                 }
-            } else if let Some(call) = begun(rest, at) {
+            } else if let Some(call) = parse_call_start(rest, position) {
                 if rest.ends_with("<unfinished ...>") {
                     open.insert(thread, call);
                 } else if let Some(result) = result(rest) {
@@ -60,7 +60,7 @@ impl Trace {
 
 /// Parses the start of a system call: its name, and the file that strace shows in angle brackets after the first
 /// argument.
-fn begun(line: &str, at: usize) -> Option<Call> {
+fn parse_call_start(line: &str, position: usize) -> Option<Call> {
     let (name, arguments) = line.split_once('(')?;
     // The description of a connection contains `->`, so look specifically for the `>` that ends the argument.
     let (_, file) = arguments.split_once('<')?;
@@ -68,8 +68,8 @@ fn begun(line: &str, at: usize) -> Option<Call> {
     Some(Call {
         name: name.to_owned(),
         file: file[..end].to_owned(),
-        began: at,
-        ended: at,
+        began: position,
+        ended: position,
         result: 0,
     })
 }
@@ -90,11 +90,12 @@ pub(super) struct SyncReport {
 }
 
 /// Checks each response on the connections to an endpoint.
-pub(super) fn judge(trace: &Trace, endpoint: &str) -> SyncReport {
-    let mut verdict = SyncReport::default();
+pub(super) fn check(trace: &Trace, endpoint: &str) -> SyncReport {
+    let mut report = SyncReport::default();
     let local = format!("[{endpoint}->");
     let syncs: Vec<&Call> = trace.calls.iter().filter(|call| call.is_sync()).collect();
-    let of_log: Vec<&&Call> = syncs.iter().filter(|call| call.file.contains(LOG)).collect();
+    let wal_syncs: Vec<&&Call> =
+        syncs.iter().filter(|call| call.file.contains(WAL_DIRECTORY)).collect();
     // For each connection, the position at which its pending request was read.
     let mut waiting: BTreeMap<&str, usize> = BTreeMap::new();
     let mut calls: Vec<&Call> =
@@ -106,18 +107,19 @@ pub(super) fn judge(trace: &Trace, endpoint: &str) -> SyncReport {
             waiting.insert(&call.file, call.ended);
         } else if call.is_write() && call.result >= RESPONSE_BYTES_MIN {
             let Some(read) = waiting.remove(call.file.as_str()) else { continue };
-            verdict.responses += 1;
-            let safe = of_log.iter().any(|sync| sync.began > read && sync.ended < call.began);
-            verdict.unsafe_responses += u64::from(!safe);
+            report.responses += 1;
+            let safe = wal_syncs.iter().any(|sync| sync.began > read && sync.ended < call.began);
+            report.unsafe_responses += u64::from(!safe);
         }
     }
     let first_request = trace.calls.iter().find(|call| call.file.contains(&local));
     let since = first_request.map_or(0, |call| call.began);
-    let after =
-        |calls: &mut dyn Iterator<Item = usize>| calls.filter(|at| *at > since).count() as u64;
-    verdict.log_syncs = after(&mut of_log.iter().map(|call| call.began));
-    verdict.all_syncs = after(&mut syncs.iter().map(|call| call.began));
-    verdict
+    let after = |calls: &mut dyn Iterator<Item = usize>| {
+        calls.filter(|position| *position > since).count() as u64
+    };
+    report.log_syncs = after(&mut wal_syncs.iter().map(|call| call.began));
+    report.all_syncs = after(&mut syncs.iter().map(|call| call.began));
+    report
 }
 
 impl Call {
@@ -143,41 +145,41 @@ mod tests {
     const SYNC: &str = "8 fdatasync(5</data/member/wal/0.wal>) = 0\n";
     const RESPONSE: &str = "7 writev(11<TCP:[127.0.0.1:2379->127.0.0.1:5000]>, [{iov_base=\"\"..., iov_len=90}], 1) = 90\n";
 
-    fn judged(lines: &[&str]) -> (u64, u64, u64) {
-        let verdict = judge(&Trace::parse(&lines.concat()), ENDPOINT);
-        (verdict.responses, verdict.unsafe_responses, verdict.log_syncs)
+    fn check_lines(lines: &[&str]) -> (u64, u64, u64) {
+        let report = check(&Trace::parse(&lines.concat()), ENDPOINT);
+        (report.responses, report.unsafe_responses, report.log_syncs)
     }
 
     #[test]
     fn an_answer_after_a_completed_fdatasync_is_safe() {
-        assert_eq!(judged(&[READ, SYNC, RESPONSE]), (1, 0, 1));
+        assert_eq!(check_lines(&[READ, SYNC, RESPONSE]), (1, 0, 1));
     }
 
     #[test]
     fn an_answer_without_one_is_not() {
-        assert_eq!(judged(&[READ, RESPONSE, SYNC]), (1, 1, 1));
-        assert_eq!(judged(&[SYNC, READ, RESPONSE]), (1, 1, 0));
+        assert_eq!(check_lines(&[READ, RESPONSE, SYNC]), (1, 1, 1));
+        assert_eq!(check_lines(&[SYNC, READ, RESPONSE]), (1, 1, 0));
     }
 
     #[test]
     fn an_fdatasync_that_began_before_the_request_or_has_not_completed_does_not_count() {
         let begins = "8 fdatasync(5</data/member/wal/0.wal> <unfinished ...>\n";
         let completes = "8 <... fdatasync resumed>) = 0\n";
-        assert_eq!(judged(&[begins, READ, completes, RESPONSE]).1, 1);
-        assert_eq!(judged(&[READ, begins, RESPONSE, completes]).1, 1);
-        assert_eq!(judged(&[READ, begins, completes, RESPONSE]).1, 0);
+        assert_eq!(check_lines(&[begins, READ, completes, RESPONSE]).1, 1);
+        assert_eq!(check_lines(&[READ, begins, RESPONSE, completes]).1, 1);
+        assert_eq!(check_lines(&[READ, begins, completes, RESPONSE]).1, 0);
     }
 
     #[test]
     fn one_of_another_file_does_not_count() {
         let other = "8 fdatasync(6</data/member/snap/db>) = 0\n";
-        assert_eq!(judged(&[READ, other, RESPONSE]), (1, 1, 0));
+        assert_eq!(check_lines(&[READ, other, RESPONSE]), (1, 1, 0));
     }
 
     #[test]
     fn a_failed_one_does_not_count() {
         let failed = "8 fdatasync(5</data/member/wal/0.wal>) = -1 EIO (Input/output error)\n";
-        assert_eq!(judged(&[READ, failed, RESPONSE]).1, 1);
+        assert_eq!(check_lines(&[READ, failed, RESPONSE]).1, 1);
     }
 
     #[test]
@@ -185,13 +187,13 @@ mod tests {
         let begins =
             "7 write(11<TCP:[127.0.0.1:2379->127.0.0.1:5000]>, \"\"..., 90 <unfinished ...>\n";
         let ends = "7 <... write resumed>) = 90\n";
-        assert_eq!(judged(&[READ, begins, SYNC, ends]), (1, 1, 1));
+        assert_eq!(check_lines(&[READ, begins, SYNC, ends]), (1, 1, 1));
     }
 
     #[test]
     fn small_frames_and_other_connections_are_no_answers() {
         let small = RESPONSE.replace("= 90", "= 47");
         let peer = RESPONSE.replace("2379->", "9999->");
-        assert_eq!(judged(&[READ, &small, &peer, SYNC, RESPONSE]), (1, 0, 1));
+        assert_eq!(check_lines(&[READ, &small, &peer, SYNC, RESPONSE]), (1, 0, 1));
     }
 }

@@ -1,19 +1,19 @@
 //! Performance targets: bounds on figures, declared with the scenario that measures them.
 
 /// A figure counts as behind etcd if it exceeds etcd's by more than this factor.
-const BEHIND: f64 = 2.0;
+const BEHIND_FACTOR: f64 = 2.0;
 
 /// The bound that a figure must satisfy.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Want {
+pub(super) enum Bound {
     /// An upper bound on the ratio of etched to etcd.
     RatioAtMost(f64),
     /// A lower bound on the ratio of etched to etcd.
     RatioAtLeast(f64),
     /// Like `RatioAtMost`, but checked only with the full number of keys, because the ratio falls as the store grows.
     RatioAtMostWhenFull(f64),
-    /// At most [`BEHIND`] times etcd's figure. Values up to the given threshold always pass, because their ratio is
-    /// mostly noise.
+    /// At most [`BEHIND_FACTOR`] times etcd's figure. Values up to the given threshold always pass, because their
+    /// ratio is mostly noise.
     NotBehind(f64),
     /// An upper bound on etched's absolute value.
     AtMost(f64),
@@ -26,19 +26,19 @@ pub(super) enum Want {
 pub(super) struct Target {
     /// The figure's name.
     pub(super) figure: &'static str,
-    pub(super) want: Want,
+    pub(super) bound: Bound,
 }
 
 impl Target {
     /// Whether the target applies to `figure`, either for the whole scenario or for one of its parts.
-    pub(super) fn is_of(&self, figure: &str) -> bool {
+    pub(super) fn applies_to(&self, figure: &str) -> bool {
         let rest = figure.strip_prefix(self.figure);
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(OF_PART))
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(PART_SEPARATOR))
     }
 }
 
 /// Separates a figure's name from the part's name, in a scenario with several parts.
-pub(super) const OF_PART: &str = " of ";
+pub(super) const PART_SEPARATOR: &str = " of ";
 
 /// Whether a target is met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,9 +59,9 @@ impl TargetOutcome {
     }
 }
 
-impl Want {
+impl Bound {
     /// Checks etched's value, or its ratio to etcd's, against this bound.
-    pub(super) fn judge(self, ours: f64, ratio: f64, full: bool) -> TargetOutcome {
+    pub(super) fn check(self, ours: f64, ratio: f64, full: bool) -> TargetOutcome {
         let (number, met) = match self {
             Self::RatioAtMost(bound) => (ratio, ratio <= bound),
             Self::RatioAtLeast(bound) => (ratio, ratio >= bound),
@@ -69,7 +69,7 @@ impl Want {
                 return TargetOutcome::Unknown;
             }
             Self::RatioAtMostWhenFull(bound) => (ratio, ratio <= bound),
-            Self::NotBehind(free) => (ours, ours <= free || ratio <= BEHIND),
+            Self::NotBehind(threshold) => (ours, ours <= threshold || ratio <= BEHIND_FACTOR),
             Self::AtMost(bound) | Self::AtMostWhenFull(bound) => (ours, ours <= bound),
         };
         match (number.is_nan(), met) {
@@ -83,17 +83,23 @@ impl Want {
     pub(super) fn text(self) -> String {
         match self {
             Self::RatioAtMost(bound) | Self::RatioAtMostWhenFull(bound) => {
-                format!("ratio <= {}", short(bound))
+                format!("ratio <= {}", format_bound(bound))
             }
-            Self::RatioAtLeast(bound) => format!("ratio >= {}", short(bound)),
-            Self::NotBehind(free) => format!("ratio <= {}, or <= {}", short(BEHIND), short(free)),
-            Self::AtMost(bound) | Self::AtMostWhenFull(bound) => format!("<= {}", short(bound)),
+            Self::RatioAtLeast(bound) => format!("ratio >= {}", format_bound(bound)),
+            Self::NotBehind(threshold) => format!(
+                "ratio <= {}, or <= {}",
+                format_bound(BEHIND_FACTOR),
+                format_bound(threshold)
+            ),
+            Self::AtMost(bound) | Self::AtMostWhenFull(bound) => {
+                format!("<= {}", format_bound(bound))
+            }
         }
     }
 }
 
 /// Formats a number with at most three decimals and no trailing zeros.
-fn short(number: f64) -> String {
+fn format_bound(number: f64) -> String {
     let text = format!("{number:.3}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -104,37 +110,37 @@ mod tests {
 
     #[test]
     fn a_bound_itself_is_met() {
-        assert_eq!(Want::RatioAtMost(0.5).judge(9.0, 0.5, true), TargetOutcome::Met);
-        assert_eq!(Want::RatioAtLeast(1.5).judge(9.0, 1.5, true), TargetOutcome::Met);
-        assert_eq!(Want::AtMost(9.0).judge(9.0, f64::NAN, true), TargetOutcome::Met);
+        assert_eq!(Bound::RatioAtMost(0.5).check(9.0, 0.5, true), TargetOutcome::Met);
+        assert_eq!(Bound::RatioAtLeast(1.5).check(9.0, 1.5, true), TargetOutcome::Met);
+        assert_eq!(Bound::AtMost(9.0).check(9.0, f64::NAN, true), TargetOutcome::Met);
     }
 
     #[test]
     fn what_is_beyond_it_is_missed() {
-        assert_eq!(Want::RatioAtMost(0.5).judge(0.1, 0.51, true), TargetOutcome::Missed);
-        assert_eq!(Want::RatioAtLeast(1.5).judge(2.0, 1.4, true), TargetOutcome::Missed);
-        assert_eq!(Want::AtMost(9.0).judge(9.1, 0.1, true), TargetOutcome::Missed);
+        assert_eq!(Bound::RatioAtMost(0.5).check(0.1, 0.51, true), TargetOutcome::Missed);
+        assert_eq!(Bound::RatioAtLeast(1.5).check(2.0, 1.4, true), TargetOutcome::Missed);
+        assert_eq!(Bound::AtMost(9.0).check(9.1, 0.1, true), TargetOutcome::Missed);
     }
 
     #[test]
     fn a_small_figure_is_not_behind_whatever_its_ratio() {
-        assert_eq!(Want::NotBehind(1.0).judge(0.9, 30.0, true), TargetOutcome::Met);
-        assert_eq!(Want::NotBehind(1.0).judge(1.1, 2.1, true), TargetOutcome::Missed);
-        assert_eq!(Want::NotBehind(1.0).judge(50.0, 1.9, true), TargetOutcome::Met);
+        assert_eq!(Bound::NotBehind(1.0).check(0.9, 30.0, true), TargetOutcome::Met);
+        assert_eq!(Bound::NotBehind(1.0).check(1.1, 2.1, true), TargetOutcome::Missed);
+        assert_eq!(Bound::NotBehind(1.0).check(50.0, 1.9, true), TargetOutcome::Met);
     }
 
     #[test]
     fn without_a_figure_or_at_a_small_size_nothing_is_said() {
-        assert_eq!(Want::RatioAtMost(0.5).judge(0.1, f64::NAN, true), TargetOutcome::Unknown);
-        assert_eq!(Want::AtMostWhenFull(9.0).judge(1.0, 1.0, false), TargetOutcome::Unknown);
-        assert_eq!(Want::AtMostWhenFull(9.0).judge(10.0, 1.0, true), TargetOutcome::Missed);
-        assert_eq!(Want::RatioAtMostWhenFull(0.5).judge(1.0, 0.9, false), TargetOutcome::Unknown);
-        assert_eq!(Want::RatioAtMostWhenFull(0.5).judge(1.0, 0.9, true), TargetOutcome::Missed);
+        assert_eq!(Bound::RatioAtMost(0.5).check(0.1, f64::NAN, true), TargetOutcome::Unknown);
+        assert_eq!(Bound::AtMostWhenFull(9.0).check(1.0, 1.0, false), TargetOutcome::Unknown);
+        assert_eq!(Bound::AtMostWhenFull(9.0).check(10.0, 1.0, true), TargetOutcome::Missed);
+        assert_eq!(Bound::RatioAtMostWhenFull(0.5).check(1.0, 0.9, false), TargetOutcome::Unknown);
+        assert_eq!(Bound::RatioAtMostWhenFull(0.5).check(1.0, 0.9, true), TargetOutcome::Missed);
     }
 
     #[test]
     fn words_have_no_needless_zeros() {
-        assert_eq!(Want::RatioAtMost(1.0 / 3.0).text(), "ratio <= 0.333");
-        assert_eq!(Want::AtMost(250.0).text(), "<= 250");
+        assert_eq!(Bound::RatioAtMost(1.0 / 3.0).text(), "ratio <= 0.333");
+        assert_eq!(Bound::AtMost(250.0).text(), "<= 250");
     }
 }

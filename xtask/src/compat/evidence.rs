@@ -7,7 +7,7 @@ use crate::files::TextFile;
 
 /// The tables whose row names must appear in a test's source. Commands are exempt, because tests assemble them from
 /// separate words.
-const NAMED: [&str; 6] = ["calls", "routes", "endpoints", "flags", "gates", "proxies"];
+const TABLES_WITH_NAMES: [&str; 6] = ["calls", "routes", "endpoints", "flags", "gates", "proxies"];
 /// The name prefix for cases from etcd's own test suite.
 const SUITE: &str = "common/";
 
@@ -27,26 +27,29 @@ impl Tests {
     }
 
     /// Returns the problems with a row.
-    pub(super) fn judge(&self, table: &Table, row: &Row) -> Vec<String> {
+    pub(super) fn check_row(&self, table: &Table, row: &Row) -> Vec<String> {
         let missing = row.tests.iter().filter(|test| !self.0.contains_key(*test));
-        let mut wrong: Vec<_> = missing.map(|test| format!("no test is called {test}")).collect();
+        let mut problems: Vec<_> =
+            missing.map(|test| format!("the test {test} does not exist")).collect();
         if !table.state(row).starts_with("yes") {
-            return wrong;
+            return problems;
         }
         if row.tests.is_empty() {
-            wrong.push("says yes, but no test shows it".to_owned());
-        } else if NAMED.contains(&table.name.as_str()) {
+            problems.push("the state is yes, but no test is listed".to_owned());
+        } else if TABLES_WITH_NAMES.contains(&table.name.as_str()) {
             let texts: Vec<_> =
                 row.tests.iter().filter_map(|test| self.0.get(test)).flatten().collect();
-            let unsaid = table.names(row).into_iter();
+            let unmentioned = table.names(row).into_iter();
             // The JSON gateway's tests add the `/v3/` prefix to their paths separately.
-            let unsaid = unsaid.filter(|name| {
+            let unmentioned = unmentioned.filter(|name| {
                 let name = name.strip_prefix("/v3/").unwrap_or(name);
-                !texts.iter().any(|text| says(text, name))
+                !texts.iter().any(|text| mentions(text, name))
             });
-            wrong.extend(unsaid.map(|name| format!("no test that is named says {name}")));
+            problems.extend(
+                unmentioned.map(|name| format!("none of the listed tests mentions {name}")),
+            );
         }
-        wrong
+        problems
     }
 }
 
@@ -58,14 +61,15 @@ fn tests_of(file: &TextFile, items: &[Item<'_>]) -> Vec<(String, String)> {
         let cases = passed.map(|case| case.split('/').next().unwrap_or_default());
         return cases.map(|case| (format!("{SUITE}{case}"), String::new())).collect();
     }
-    let whole = |test: &Item<'_>| {
-        let named =
-            |item: &&Item<'_>| !item.is_test && item.names.iter().any(|name| says(test.text, name));
-        let parts = items.iter().filter(named).map(|item| item.text);
+    let with_referenced_items = |test: &Item<'_>| {
+        let is_referenced = |item: &&Item<'_>| {
+            !item.is_test && item.names.iter().any(|name| mentions(test.text, name))
+        };
+        let parts = items.iter().filter(is_referenced).map(|item| item.text);
         let text: Vec<_> = std::iter::once(test.text).chain(parts).collect();
         (test.names[0].to_owned(), text.concat())
     };
-    items.iter().filter(|item| item.is_test).map(whole).collect()
+    items.iter().filter(|item| item.is_test).map(with_referenced_items).collect()
 }
 
 /// A source item, such as a function or constant.
@@ -87,26 +91,27 @@ fn items(file: &TextFile) -> Vec<Item<'_>> {
     };
     let mut found: Vec<Item<'_>> = Vec::new();
     let mut open: Option<(usize, usize)> = None;
-    let mut marked: bool = false;
-    let mut at = 0;
+    let mut has_test_attribute: bool = false;
+    let mut offset = 0;
     for line in file.text.split_inclusive('\n') {
         let depth = line.len() - line.trim_start().len();
-        let head = line.trim();
-        if open.is_none_or(|(_, deep)| depth <= deep) && language.begins(head) {
+        let trimmed = line.trim();
+        if open.is_none_or(|(_, open_depth)| depth <= open_depth) && language.starts_item(trimmed) {
             if let Some((from, _)) = open.take() {
-                found.last_mut().expect("one is open").text = &file.text[from..at];
+                found.last_mut().expect("an open item has been pushed").text =
+                    &file.text[from..offset];
             }
-            let names = language.names(head);
+            let names = language.names(trimmed);
             if !names.is_empty() {
-                let is_test = language.is_test(names[0], marked);
+                let is_test = language.is_test(names[0], has_test_attribute);
                 found.push(Item { names, is_test, text: "" });
-                open = Some((at, depth));
+                open = Some((offset, depth));
             }
-            marked = head == "#[test]"
-                || head.starts_with("#[tokio::test")
-                || (marked && head.starts_with("#["));
+            has_test_attribute = trimmed == "#[test]"
+                || trimmed.starts_with("#[tokio::test")
+                || (has_test_attribute && trimmed.starts_with("#["));
         }
-        at += line.len();
+        offset += line.len();
     }
     if let (Some((from, _)), Some(last)) = (open, found.last_mut()) {
         last.text = &file.text[from..];
@@ -123,8 +128,8 @@ enum Language {
 
 impl Language {
     /// Whether the line starts a new item, and so ends the previous one.
-    fn begins(self, head: &str) -> bool {
-        let words: &[&str] = match self {
+    fn starts_item(self, trimmed: &str) -> bool {
+        let keywords: &[&str] = match self {
             Self::Rust => &[
                 "fn ",
                 "pub ",
@@ -144,25 +149,27 @@ impl Language {
                 "///",
             ],
             Self::Go => &["func ", "var ", "const ", "type ", "// "],
-            Self::Python => return !head.is_empty() && !head.starts_with([')', ']', '}', '#']),
+            Self::Python => {
+                return !trimmed.is_empty() && !trimmed.starts_with([')', ']', '}', '#']);
+            }
         };
-        words.iter().any(|word| head.starts_with(word))
+        keywords.iter().any(|word| trimmed.starts_with(word))
     }
 
     /// Returns the names that the line declares. A Go `var (...)` block yields none, because its names are on later
     /// lines.
-    fn names(self, head: &str) -> Vec<&str> {
-        let words: &[&str] = match self {
+    fn names(self, trimmed: &str) -> Vec<&str> {
+        let keywords: &[&str] = match self {
             Self::Rust => &["fn ", "const ", "static ", "macro_rules! "],
             Self::Go => &["func ", "var ", "const "],
             Self::Python => &["def "],
         };
-        let head = ["pub ", "pub(crate) ", "pub(super) ", "async "]
+        let trimmed = ["pub ", "pub(crate) ", "pub(super) ", "async "]
             .iter()
-            .fold(head, |head, word| head.strip_prefix(word).unwrap_or(head));
-        let Some(rest) = words.iter().find_map(|word| head.strip_prefix(word)) else {
+            .fold(trimmed, |trimmed, word| trimmed.strip_prefix(word).unwrap_or(trimmed));
+        let Some(rest) = keywords.iter().find_map(|word| trimmed.strip_prefix(word)) else {
             // A Python assignment, such as a table of test cases.
-            let name = head.split_once(" = ").map(|(name, _)| name);
+            let name = trimmed.split_once(" = ").map(|(name, _)| name);
             return name.filter(|_| self == Self::Python).into_iter().collect();
         };
         // In a Go method, the name follows the receiver.
@@ -174,9 +181,9 @@ impl Language {
         if end == 0 { Vec::new() } else { vec![&rest[..end]] }
     }
 
-    fn is_test(self, name: &str, marked: bool) -> bool {
+    fn is_test(self, name: &str, has_test_attribute: bool) -> bool {
         match self {
-            Self::Rust => marked,
+            Self::Rust => has_test_attribute,
             Self::Go => name.starts_with("Test"),
             Self::Python => name.starts_with("test_"),
         }
@@ -184,11 +191,11 @@ impl Language {
 }
 
 /// Whether `name` occurs in the text as a whole word.
-fn says(text: &str, name: &str) -> bool {
+fn mentions(text: &str, name: &str) -> bool {
     let part = |c: char| c.is_alphanumeric() || c == '_' || c == '-';
-    text.match_indices(name).any(|(at, _)| {
-        let before = text[..at].chars().next_back();
-        let after = text[at + name.len()..].chars().next();
+    text.match_indices(name).any(|(offset, _)| {
+        let before = text[..offset].chars().next_back();
+        let after = text[offset + name.len()..].chars().next();
         // Allow a leading dash, so that flags match.
         !before.is_some_and(|c| part(c) && c != '-') && !after.is_some_and(part)
     })
@@ -239,19 +246,21 @@ mod tests {
             let file = file(path, text);
             let tests = tests_of(&file, &items(&file));
             let [(_, one), (_, two)] = &tests[..] else { panic!("{tests:?}") };
-            let said = |text: &str| {
-                ["in_one", "in_table", "in_help", "in_two"].map(|word| says(text, word))
+            let mentioned = |text: &str| {
+                ["in_one", "in_table", "in_help", "in_two"].map(|word| mentions(text, word))
             };
-            assert_eq!(said(one), [true, true, true, false], "{path}: {one}");
-            assert_eq!(said(two), [false, false, false, true], "{path}: {two}");
+            assert_eq!(mentioned(one), [true, true, true, false], "{path}: {one}");
+            assert_eq!(mentioned(two), [false, false, false, true], "{path}: {two}");
         }
     }
 
     #[test]
     fn a_name_inside_of_a_longer_one_is_not_said() {
-        assert!(says("\"--cors=a\"", "cors") && says("c.KV.Range(", "Range"));
+        assert!(mentions("\"--cors=a\"", "cors") && mentions("c.KV.Range(", "Range"));
         assert!(
-            !says("RangeStream", "Range") && !says("--max-cors", "max") && !says("xcors", "cors")
+            !mentions("RangeStream", "Range")
+                && !mentions("--max-cors", "max")
+                && !mentions("xcors", "cors")
         );
     }
 }

@@ -7,17 +7,18 @@ use super::table::Table;
 use crate::files::TextFile;
 
 /// Services that are not defined in this repository's `.proto` files.
-const FOREIGN: [&str; 1] = ["grpc.health.v1.Health"];
+const EXTERNAL_SERVICES: [&str; 1] = ["grpc.health.v1.Health"];
 
 /// Reports names that have no row, and rows that match nothing in the sources.
 pub(super) fn without_row(files: &[TextFile], tables: &[Table]) -> Vec<String> {
     let mut failures = Vec::new();
-    let mut compare = |table: &str, wanted: BTreeSet<String>| {
+    let mut compare = |table: &str, expected: BTreeSet<String>| {
         let rows = rows_of(tables, table);
         failures
-            .extend(wanted.difference(&rows).map(|name| format!("{name} has no row in {table}")));
+            .extend(expected.difference(&rows).map(|name| format!("{name} has no row in {table}")));
         failures.extend(
-            rows.difference(&wanted).map(|name| format!("a row in {table}: there is no {name}")),
+            rows.difference(&expected)
+                .map(|name| format!("{table} has a row for {name}, which does not exist")),
         );
     };
     compare("calls", calls(files));
@@ -27,8 +28,8 @@ pub(super) fn without_row(files: &[TextFile], tables: &[Table]) -> Vec<String> {
     compare("gates", gates(files));
     compare("proxies", proxy_flags(files));
     let rows = rows_of(tables, "metrics");
-    let without = metrics(files).into_iter().filter(|name| !rows.contains(name));
-    failures.extend(without.map(|name| format!("{name} has no row in metrics")));
+    let missing = metrics(files).into_iter().filter(|name| !rows.contains(name));
+    failures.extend(missing.map(|name| format!("{name} has no row in metrics")));
     failures
 }
 
@@ -40,7 +41,7 @@ fn rows_of(tables: &[Table], name: &str) -> BTreeSet<String> {
     let names = table.rows.iter().flat_map(|row| {
         let service = row.cells[0].rsplit('.').next().unwrap_or_default();
         table.names(row).into_iter().map(move |name| match name {
-            _ if FOREIGN.contains(&row.cells[0].as_str()) => String::new(),
+            _ if EXTERNAL_SERVICES.contains(&row.cells[0].as_str()) => String::new(),
             name if table.name == "calls" => format!("{service}.{name}"),
             name => name.to_owned(),
         })
@@ -65,11 +66,12 @@ fn calls(files: &[TextFile]) -> BTreeSet<String> {
     found
 }
 
-/// For each line of `path` that starts with `begin`, returns the text up to the next quote, prefixed with `keep`.
-fn quoted(files: &[TextFile], path: &str, begin: &str, keep: &str) -> BTreeSet<String> {
+/// For each line of `path` that starts with `prefix`, returns the text up to the next quote, prefixed with
+/// `added_prefix`.
+fn quoted(files: &[TextFile], path: &str, prefix: &str, added_prefix: &str) -> BTreeSet<String> {
     let text = files.iter().find(|file| file.path == path).map_or("", |file| file.text.as_str());
-    let rests = text.lines().filter_map(|line| line.strip_prefix(begin)?.split('"').next());
-    rests.map(|rest| format!("{keep}{rest}")).collect()
+    let values = text.lines().filter_map(|line| line.strip_prefix(prefix)?.split('"').next());
+    values.map(|rest| format!("{added_prefix}{rest}")).collect()
 }
 
 /// Returns the flags of the given kind from `flag_facts.tsv`, which a test keeps in sync with the real flags.
@@ -82,8 +84,9 @@ fn flags(files: &[TextFile], kind: &str) -> BTreeSet<String> {
 
 /// Returns the flags of the `gateway` and `grpc-proxy` commands, from their declaration tables.
 fn proxy_flags(files: &[TextFile]) -> BTreeSet<String> {
-    let own = files.iter().filter(|file| file.path.starts_with("crates/etched/src/proxies/"));
-    let rows = own.flat_map(|file| file.text.lines()).filter_map(|line| line.split_once(" = \""));
+    let sources = files.iter().filter(|file| file.path.starts_with("crates/etched/src/proxies/"));
+    let rows =
+        sources.flat_map(|file| file.text.lines()).filter_map(|line| line.split_once(" = \""));
     let is_constant = |text: &str| text.trim().chars().all(|c| c.is_ascii_uppercase() || c == '_');
     rows.filter(|(constant, _)| is_constant(constant))
         .filter_map(|(_, rest)| rest.split('"').next())
@@ -108,14 +111,16 @@ fn metrics(files: &[TextFile]) -> BTreeSet<String> {
         "crates/net/src/grpc/metrics.rs",
         "crates/api/src/http/",
     ];
-    let own = files
+    let sources = files
         .iter()
         .filter(|file| directories.iter().any(|directory| file.path.starts_with(directory)));
-    let quoted = own.flat_map(|file| file.text.split('"').skip(1));
-    let begins = ["etcd_", "grpc_server_", "process_", "os_fd_", "promhttp_"];
-    let part = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    let quoted = sources.flat_map(|file| file.text.split('"').skip(1));
+    let prefixes = ["etcd_", "grpc_server_", "process_", "os_fd_", "promhttp_"];
+    let is_name_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     quoted
-        .filter(|text| begins.iter().any(|begin| text.starts_with(begin)) && text.chars().all(part))
+        .filter(|text| {
+            prefixes.iter().any(|prefix| text.starts_with(prefix)) && text.chars().all(is_name_char)
+        })
         .map(str::to_owned)
         .collect()
 }

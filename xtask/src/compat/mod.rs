@@ -43,7 +43,7 @@ pub(crate) fn check(files: &[TextFile]) -> Vec<String> {
     let mut all = failures(files, &tables);
     match text_of(files, DOCUMENT).and_then(|document| Ok((document, render(document, &tables)?))) {
         Ok((document, rendered)) if document == rendered => {}
-        Ok(_) => all.push(format!("{DOCUMENT} is not what {DATA} says: cargo xtask compat")),
+        Ok(_) => all.push(format!("{DOCUMENT} is out of date: run `cargo xtask compat`")),
         Err(error) => all.push(error),
     }
     all
@@ -54,8 +54,13 @@ fn failures(files: &[TextFile], tables: &[Table]) -> Vec<String> {
     let mut all = Vec::new();
     for table in tables {
         for row in &table.rows {
-            let place = format!("{DATA}: {}: {}", table.name, row.cells[0]);
-            all.extend(tests.judge(table, row).into_iter().map(|what| format!("{place}: {what}")));
+            let location = format!("{DATA}: {}: {}", table.name, row.cells[0]);
+            all.extend(
+                tests
+                    .check_row(table, row)
+                    .into_iter()
+                    .map(|problem| format!("{location}: {problem}")),
+            );
         }
     }
     all.extend(known::without_row(files, tables));
@@ -68,7 +73,7 @@ fn tables(files: &[TextFile]) -> Result<Vec<Table>, String> {
 
 fn text_of<'a>(files: &'a [TextFile], path: &str) -> Result<&'a str, String> {
     let file = files.iter().find(|file| file.path == path);
-    file.map(|file| file.text.as_str()).ok_or_else(|| format!("{path} is not there"))
+    file.map(|file| file.text.as_str()).ok_or_else(|| format!("{path} does not exist"))
 }
 
 /// Returns the document with each table inserted between its markers. A table with no rows to show needs no markers.
@@ -78,7 +83,7 @@ fn render(document: &str, tables: &[Table]) -> Result<String, String> {
         if markdown.is_empty() && !text.contains(&start_marker(&table.name)) {
             return Ok(text);
         }
-        replaced(&text, &table.name, &markdown).map_err(|error| format!("{DOCUMENT}: {error}"))
+        replace_table(&text, &table.name, &markdown).map_err(|error| format!("{DOCUMENT}: {error}"))
     })
 }
 
@@ -87,13 +92,13 @@ fn start_marker(name: &str) -> String {
 }
 
 /// Replaces the text between the markers of the table `name`.
-pub(crate) fn replaced(document: &str, name: &str, table: &str) -> Result<String, String> {
+pub(crate) fn replace_table(document: &str, name: &str, table: &str) -> Result<String, String> {
     let begin = start_marker(name);
     let end = "<!-- end of table -->";
     let (before, rest) =
-        document.split_once(&begin).ok_or_else(|| format!("there is no mark {begin:?}"))?;
+        document.split_once(&begin).ok_or_else(|| format!("the marker {begin:?} is missing"))?;
     let (_, after) =
-        rest.split_once(end).ok_or_else(|| format!("the table {name} does not end"))?;
+        rest.split_once(end).ok_or_else(|| format!("the table {name} has no end marker"))?;
     Ok(format!("{before}{begin}{table}{end}{after}"))
 }
 
@@ -110,7 +115,7 @@ mod tests {
 
     #[test]
     fn the_document_is_what_the_rows_say() {
-        crate::files::nothing_in(&check(&tracked_files().unwrap()));
+        crate::files::assert_no_failures(&check(&tracked_files().unwrap()));
     }
 
     #[test]
@@ -154,15 +159,15 @@ mod tests {
             )
         };
         let tables = table::parse(DATA_TEXT).unwrap();
-        let said = |files: &[TextFile]| {
+        let problems = |files: &[TextFile]| {
             let tests = Tests::from_files(files);
-            tests.judge(&tables[0], &tables[0].rows[0])
+            tests.check_row(&tables[0], &tables[0].rows[0])
         };
-        assert_eq!(said(&[go("c.KV.Range; c.KV.Put")]), Vec::<String>::new());
-        assert_eq!(said(&[go("c.KV.Range")]), ["no test that is named says Put"]);
-        assert_eq!(said(&[]).len(), 3, "no such test, and nobody says either name");
+        assert_eq!(problems(&[go("c.KV.Range; c.KV.Put")]), Vec::<String>::new());
+        assert_eq!(problems(&[go("c.KV.Range")]), ["none of the listed tests mentions Put"]);
+        assert_eq!(problems(&[]).len(), 3, "the test is missing, so neither name is mentioned");
         let without = table::parse(&DATA_TEXT.replace("TestKv", "")).unwrap();
-        let judged = Tests::from_files(&[]).judge(&without[0], &without[0].rows[0]);
-        assert_eq!(judged, ["says yes, but no test shows it"]);
+        let reported = Tests::from_files(&[]).check_row(&without[0], &without[0].rows[0]);
+        assert_eq!(reported, ["the state is yes, but no test is listed"]);
     }
 }

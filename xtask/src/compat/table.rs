@@ -28,15 +28,16 @@ impl Table {
     /// before `state`.
     pub(super) fn names<'a>(&self, row: &'a Row) -> Vec<&'a str> {
         let state = self.columns.iter().position(|column| column == "state").unwrap_or(1);
-        let place = self.columns.iter().position(|column| column == "name").unwrap_or(state - 1);
-        let names = row.cells[place].split(", ");
+        let column_index =
+            self.columns.iter().position(|column| column == "name").unwrap_or(state - 1);
+        let names = row.cells[column_index].split(", ");
         names.map(|name| name.trim().trim_matches('`')).collect()
     }
 
     /// The state of a row.
     pub(super) fn state<'a>(&self, row: &'a Row) -> &'a str {
         let state = self.columns.iter().position(|column| column == "state");
-        state.map_or("", |place| row.cells[place].as_str())
+        state.map_or("", |column_index| row.cells[column_index].as_str())
     }
 
     /// Renders the table for the document. Returns an empty string if no row differs from etcd.
@@ -86,22 +87,23 @@ impl Table {
 /// Names the first malformed line.
 pub(super) fn parse(text: &str) -> Result<Vec<Table>, String> {
     let mut tables: Vec<Table> = Vec::new();
-    for (at, line) in text.lines().enumerate() {
+    for (index, line) in text.lines().enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let wrong = |what: &str| format!("line {}: {what}", at + 1);
-        if let Some(head) = line.strip_prefix('[') {
-            let (name, columns) = head.split_once("] ").ok_or_else(|| wrong("no table"))?;
+        let error = |message: &str| format!("line {}: {message}", index + 1);
+        if let Some(header) = line.strip_prefix('[') {
+            let (name, columns) =
+                header.split_once("] ").ok_or_else(|| error("invalid table header"))?;
             let columns: Vec<_> = columns.split(" | ").map(str::to_owned).collect();
             tables.push(Table { name: name.to_owned(), columns, rows: Vec::new() });
             continue;
         }
-        let table = tables.last_mut().ok_or_else(|| wrong("a row before the first table"))?;
+        let table = tables.last_mut().ok_or_else(|| error("row before the first table header"))?;
         let mut cells: Vec<_> = line.split('\t').map(str::to_owned).collect();
         if cells.len() != table.columns.len() {
-            return Err(wrong(&format!(
-                "{} cells for {} columns",
+            return Err(error(&format!(
+                "found {} cells, expected {}",
                 cells.len(),
                 table.columns.len()
             )));

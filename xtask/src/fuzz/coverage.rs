@@ -51,8 +51,8 @@ fn regions(export: &Value) -> BTreeMap<(&str, u64, u64), bool> {
         let is_test = [name, file].iter().any(|text| text.contains("tests"));
         if number(&function["count"]) > 0 && !file.is_empty() && !is_test {
             for region in list(&function["regions"]) {
-                let place = (file, number(&region[0]), number(&region[1]));
-                *regions.entry(place).or_default() |= number(&region[4]) > 0;
+                let location = (file, number(&region[0]), number(&region[1]));
+                *regions.entry(location).or_default() |= number(&region[4]) > 0;
             }
         }
     }

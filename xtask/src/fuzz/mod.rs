@@ -51,32 +51,34 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
         targets.extend(tests.map(target));
     }
     if targets.is_empty() {
-        return Err("the programs that were built have none of these targets".to_owned());
+        return Err("the test binaries contain none of these targets".to_owned());
     }
-    let waiting = Mutex::new(targets);
+    let queue = Mutex::new(targets);
     let failures = Mutex::new(Vec::new());
-    let next = || waiting.lock().expect("no panic").pop();
+    let next = || queue.lock().expect("the lock is not poisoned").pop();
     std::thread::scope(|threads| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             threads.spawn(|| {
                 while let Some(target) = next() {
                     let row = target.fuzz(minutes, &llvm);
                     // Only one thread writes the record at a time.
-                    let mut failures = failures.lock().expect("no panic");
+                    let mut failures = failures.lock().expect("the lock is not poisoned");
                     failures.extend(row.and_then(record::add).err());
                 }
             });
         }
     });
-    let failures = failures.into_inner().expect("no panic");
+    let failures = failures.into_inner().expect("the lock is not poisoned");
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
 /// Returns the directory of the LLVM version that the compiler uses. Other versions cannot read its coverage counters.
 fn llvm() -> Result<PathBuf, String> {
-    let told = output(&mut tools::command(".", "rustc", &["-vV"]))?;
-    let version = told.lines().find_map(|line| line.strip_prefix("LLVM version: "));
-    let version = version.and_then(|all| all.split('.').next()).ok_or("rustc names no LLVM")?;
+    let version_info = output(&mut tools::command(".", "rustc", &["-vV"]))?;
+    let version = version_info.lines().find_map(|line| line.strip_prefix("LLVM version: "));
+    let version = version
+        .and_then(|all| all.split('.').next())
+        .ok_or("`rustc -vV` printed no LLVM version")?;
     let directory = std::env::var_os("LLVM");
     let directory =
         directory.map_or_else(|| format!("/usr/lib/llvm-{version}").into(), PathBuf::from);
@@ -92,9 +94,9 @@ fn llvm() -> Result<PathBuf, String> {
 /// Returns the files that contain the targets, one per line.
 fn files(filters: &[String]) -> Result<String, String> {
     let search = |filter: &String| {
-        let words = ["grep", "--untracked", "-lF", &format!("fn {filter}"), "crates"];
-        let found = output(&mut tools::command(".", "git", &words));
-        found.map_err(|error| format!("no target was found that begins with {filter} ({error})"))
+        let args = ["grep", "--untracked", "-lF", &format!("fn {filter}"), "crates"];
+        let found = output(&mut tools::command(".", "git", &args));
+        found.map_err(|error| format!("no fuzz target starts with {filter} ({error})"))
     };
     filters.iter().map(search).collect()
 }
@@ -128,25 +130,25 @@ fn build(packages: &BTreeSet<String>, llvm: &Path) -> Result<Vec<(PathBuf, PathB
 
 impl Target {
     fn fuzz(&self, minutes: u64, llvm: &Path) -> Result<Row, String> {
-        let of_crate = self.directory.file_name().unwrap_or_default().to_string_lossy();
-        let name = format!("{of_crate}/{}", self.test.rsplit(PREFIX).next().unwrap_or_default());
+        let crate_name = self.directory.file_name().unwrap_or_default().to_string_lossy();
+        let name = format!("{crate_name}/{}", self.test.rsplit(PREFIX).next().unwrap_or_default());
         let directory = tools::target().join("fuzz").join(&name);
         let mut test = Command::new(&self.program);
         test.args(["--exact", "--nocapture", &self.test]).current_dir(&self.directory);
         test.env("ETCHED_FUZZ_FOLDER", &directory)
             .env("LLVM_PROFILE_FILE", directory.join("counters"));
         test.env("ETCHED_FUZZ_SECONDS", (minutes * 60).to_string());
-        let ended = test.output().map_err(|error| format!("{name}: {error}"))?;
-        let said = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned();
-        let inputs = inputs(&said).filter(|_| ended.status.success());
-        let inputs = inputs.ok_or_else(|| format!("{name} has failed:\n{said}"))?;
+        let result = test.output().map_err(|error| format!("{name}: {error}"))?;
+        let log = String::from_utf8_lossy(&[result.stdout, result.stderr].concat()).into_owned();
+        let inputs = inputs(&log).filter(|_| result.status.success());
+        let inputs = inputs.ok_or_else(|| format!("{name} failed:\n{log}"))?;
         Ok(Row { name, inputs, coverage: coverage::measure(&self.program, &directory, llvm)? })
     }
 }
 
 /// Parses the number of executed inputs from libFuzzer's final statistics.
-fn inputs(said: &str) -> Option<u64> {
-    let mut lines = said.lines();
+fn inputs(log: &str) -> Option<u64> {
+    let mut lines = log.lines();
     lines.find_map(|line| line.strip_prefix("stat::number_of_executed_units:"))?.trim().parse().ok()
 }
 
@@ -154,10 +156,12 @@ fn inputs(said: &str) -> Option<u64> {
 fn output(command: &mut Command) -> Result<String, String> {
     // Otherwise each instrumented binary leaves a profile in its working directory.
     command.env("LLVM_PROFILE_FILE", tools::target().join("fuzz/unused-counters"));
-    let ended = command.stderr(Stdio::inherit()).output();
-    match ended.map_err(|error| format!("{command:?}: {error}"))? {
-        ended if ended.status.success() => Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
-        ended => Err(format!("{:?}: {}", command.get_program(), ended.status)),
+    let result = command.stderr(Stdio::inherit()).output();
+    match result.map_err(|error| format!("{command:?}: {error}"))? {
+        result if result.status.success() => {
+            Ok(String::from_utf8_lossy(&result.stdout).into_owned())
+        }
+        result => Err(format!("{:?}: {}", command.get_program(), result.status)),
     }
 }
 
@@ -170,16 +174,16 @@ struct Plan {
 
 fn plan(arguments: &[String]) -> Result<Plan, String> {
     let mut plan = Plan { minutes: 1, filters: Vec::new() };
-    let mut words = arguments.iter();
-    while let Some(word) = words.next() {
-        if word == "--minutes" {
+    let mut args = arguments.iter();
+    while let Some(arg) = args.next() {
+        if arg == "--minutes" {
             let number =
-                words.next().and_then(|text| text.parse().ok()).filter(|number| *number > 0);
-            plan.minutes = number.ok_or("--minutes takes a number from 1 on")?;
-        } else if word.starts_with('-') {
+                args.next().and_then(|text| text.parse().ok()).filter(|number| *number > 0);
+            plan.minutes = number.ok_or("--minutes requires a positive number")?;
+        } else if arg.starts_with('-') {
             return Err("usage: cargo xtask fuzz [--minutes N] [TARGET...]".to_owned());
         } else {
-            plan.filters.push(format!("{PREFIX}{}", word.trim_start_matches(PREFIX)));
+            plan.filters.push(format!("{PREFIX}{}", arg.trim_start_matches(PREFIX)));
         }
     }
     if plan.filters.is_empty() {
@@ -192,19 +196,19 @@ fn plan(arguments: &[String]) -> Result<Plan, String> {
 mod tests {
     use super::*;
 
-    fn planned(words: &[&str]) -> Result<(u64, String), String> {
-        let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-        plan(&words).map(|plan| (plan.minutes, plan.filters.join(" ")))
+    fn parse(args: &[&str]) -> Result<(u64, String), String> {
+        let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
+        plan(&args).map(|plan| (plan.minutes, plan.filters.join(" ")))
     }
 
     #[test]
     fn minutes_and_targets_may_be_said_and_nothing_else() {
-        assert_eq!(planned(&[]), Ok((1, "fuzzed_".to_owned())));
-        assert_eq!(planned(&["json", "--minutes", "5"]), Ok((5, "fuzzed_json".to_owned())));
-        assert_eq!(planned(&["fuzzed_json"]), Ok((1, "fuzzed_json".to_owned())));
-        assert_eq!(planned(&["json", "heads"]), Ok((1, "fuzzed_json fuzzed_heads".to_owned())));
-        for bad in [&["--minutes"][..], &["--minutes", "0"], &["--hours", "1"]] {
-            assert!(planned(bad).is_err(), "{bad:?}");
+        assert_eq!(parse(&[]), Ok((1, "fuzzed_".to_owned())));
+        assert_eq!(parse(&["json", "--minutes", "5"]), Ok((5, "fuzzed_json".to_owned())));
+        assert_eq!(parse(&["fuzzed_json"]), Ok((1, "fuzzed_json".to_owned())));
+        assert_eq!(parse(&["json", "heads"]), Ok((1, "fuzzed_json fuzzed_heads".to_owned())));
+        for invalid in [&["--minutes"][..], &["--minutes", "0"], &["--hours", "1"]] {
+            assert!(parse(invalid).is_err(), "{invalid:?}");
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::coverage::Coverage;
 
 const FILE: &str = "docs/fuzz.tsv";
-const HEAD: &str = "target\tinputs\tregions of code\treached, %\n";
+const HEADER: &str = "target\tinputs\tregions of code\treached, %\n";
 
 /// The result of one run of a target.
 pub(super) struct Row {
@@ -17,21 +17,21 @@ pub(super) struct Row {
 /// Prints a result, and adds it to the file.
 pub(super) fn add(row: Row) -> Result<(), String> {
     let Row { name, inputs, coverage: Coverage { regions, reached } } = &row;
-    println!("{name}: {inputs} inputs have reached {reached} of {regions} regions");
+    println!("{name}: {inputs} inputs covered {reached} of {regions} regions");
     let path = crate::root().join(FILE);
-    let before = std::fs::read_to_string(&path).map_err(|error| format!("{FILE}: {error}"))?;
-    std::fs::write(path, with(&before, &row)).map_err(|error| format!("{FILE}: {error}"))
+    let old_text = std::fs::read_to_string(&path).map_err(|error| format!("{FILE}: {error}"))?;
+    std::fs::write(path, add_row(&old_text, &row)).map_err(|error| format!("{FILE}: {error}"))
 }
 
-fn with(before: &str, row: &Row) -> String {
+fn add_row(old_text: &str, row: &Row) -> String {
     let mut rows: BTreeMap<&str, &str> =
-        before.lines().skip(1).filter_map(|line| line.split_once('\t')).collect();
+        old_text.lines().skip(1).filter_map(|line| line.split_once('\t')).collect();
     let earlier = rows.get(&*row.name).and_then(|cells| cells.split('\t').next()?.parse().ok());
     let inputs = row.inputs + earlier.unwrap_or(0);
     let Coverage { regions, reached } = row.coverage;
     let cells = format!("{inputs}\t{regions}\t{}", 100 * reached / regions.max(1));
     rows.insert(&row.name, &cells);
-    rows.iter().fold(HEAD.to_owned(), |text, (name, cells)| text + name + "\t" + cells + "\n")
+    rows.iter().fold(HEADER.to_owned(), |text, (name, cells)| text + name + "\t" + cells + "\n")
 }
 
 #[cfg(test)]
@@ -45,7 +45,8 @@ mod tests {
             inputs: 7,
             coverage: Coverage { regions: 200, reached },
         };
-        let text = with(&with(&with(HEAD, &row("b", 10)), &row("a", 20)), &row("b", 199));
-        assert_eq!(text, format!("{HEAD}a\t7\t200\t10\nb\t14\t200\t99\n"));
+        let text =
+            add_row(&add_row(&add_row(HEADER, &row("b", 10)), &row("a", 20)), &row("b", 199));
+        assert_eq!(text, format!("{HEADER}a\t7\t200\t10\nb\t14\t200\t99\n"));
     }
 }

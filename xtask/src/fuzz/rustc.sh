@@ -1,6 +1,6 @@
 #!/bin/sh
-# cargo calls this for the crates of the workspace, with the compiler and its arguments. Libraries of others stay as they
-# are in the build of the simulations, so only our own code guides the fuzzer.
+# Cargo runs this wrapper for workspace crates, and passes the compiler and its arguments. Dependencies are reused from
+# the simulation build without instrumentation, so only our own code guides the fuzzer.
 optimised="-Copt-level=2 -Cdebuginfo=0 -Cdebug-assertions=on -Coverflow-checks=on"
 sancov="-Cllvm-args=-sanitizer-coverage"
 case "$*" in

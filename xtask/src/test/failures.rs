@@ -4,11 +4,11 @@
 use std::collections::VecDeque;
 
 /// The maximum number of lines of a failure report that are printed immediately.
-const SHOWN_EACH: usize = 60;
+const MAX_PRINTED_PER_REPORT: usize = 60;
 /// The maximum number of lines kept from each report, including its first line.
-const LINES_EACH: usize = 12;
+const MAX_KEPT_PER_REPORT: usize = 12;
 /// The maximum number of lines kept for one stage.
-const LINES_AT_MOST: usize = 100;
+const MAX_KEPT_PER_STAGE: usize = 100;
 
 /// The failure reports from one stage's commands.
 #[derive(Debug, Default)]
@@ -23,17 +23,17 @@ impl Failures {
     /// Returns whether the line belongs to a report.
     pub(super) fn line(&mut self, line: &str) -> bool {
         let continued = self.since_report.filter(|_| !is_progress(line)).map(|lines| lines + 1);
-        self.since_report = if is_report(line) { Some(0) } else { continued };
-        let is_within = |most| self.since_report.is_some_and(|lines| lines < most);
-        let is_kept = is_within(LINES_EACH);
-        let is_shown = is_within(SHOWN_EACH);
+        self.since_report = if starts_report(line) { Some(0) } else { continued };
+        let is_within = |max| self.since_report.is_some_and(|lines| lines < max);
+        let is_kept = is_within(MAX_KEPT_PER_REPORT);
+        let is_shown = is_within(MAX_PRINTED_PER_REPORT);
         if is_kept {
             self.keep(line);
         }
         if is_shown {
             self.last_lines.clear();
         } else {
-            if self.last_lines.len() == SHOWN_EACH {
+            if self.last_lines.len() == MAX_PRINTED_PER_REPORT {
                 self.last_lines.pop_front();
             }
             self.last_lines.push_back(line.to_owned());
@@ -43,7 +43,7 @@ impl Failures {
 
     /// Saves text for the summary.
     pub(super) fn keep(&mut self, text: &str) {
-        if self.kept.len() < LINES_AT_MOST {
+        if self.kept.len() < MAX_KEPT_PER_STAGE {
             self.kept.push(text.to_owned());
         }
     }
@@ -61,10 +61,10 @@ impl Failures {
 }
 
 /// Whether the line starts a failure report from Go, cargo or a program in compat-tests.
-fn is_report(line: &str) -> bool {
+fn starts_report(line: &str) -> bool {
     let line = line.trim_start();
-    let of_cargo = line.starts_with("---- ") && line.ends_with(" stdout ----");
-    of_cargo
+    let is_cargo_report = line.starts_with("---- ") && line.ends_with(" stdout ----");
+    is_cargo_report
         || ["FAIL ", "fail  ", "--- FAIL: ", "error"].iter().any(|start| line.starts_with(start))
 }
 
@@ -104,6 +104,6 @@ mod tests {
 
     #[test]
     fn a_stage_that_fails_everywhere_keeps_a_bounded_number_of_lines() {
-        assert_eq!(kept(&["FAIL TestA"; 1000]).len(), LINES_AT_MOST);
+        assert_eq!(kept(&["FAIL TestA"; 1000]).len(), MAX_KEPT_PER_STAGE);
     }
 }

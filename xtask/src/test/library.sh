@@ -1,6 +1,6 @@
-# Runs the library tests of the commit $1, unchanged, against the current sources. Builds in the folder $2.
+# Runs the library tests of the commit $1, unchanged, against the current sources. Builds in the directory $2.
 set -eu
-git cat-file -e "$1^{commit}" || { echo "FAIL this clone lacks the release $1: run git fetch --unshallow"; exit 1; }
+git cat-file -e "$1^{commit}" || { echo "FAIL the release commit $1 is missing from this clone: run git fetch --unshallow"; exit 1; }
 sources=$(mktemp -d)
 trap 'rm -rf "$sources"' EXIT
 git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - | tar -x -m -C "$sources"

@@ -25,7 +25,7 @@ use stages::{Build, STAGES, Set, Stage};
 pub(crate) fn compare(arguments: &[String]) -> Result<(), String> {
     tools::require(&[&tools::GO, &tools::PYTHON])?;
     let mut compare = Command::new(crate::root().join("compat-tests/run"));
-    if !arguments.iter().any(|word| word.starts_with("--server") || word == "--help") {
+    if !arguments.iter().any(|arg| arg.starts_with("--server") || arg == "--help") {
         Build::Debug.command().into_iter().try_for_each(tools::run)?;
         compare.arg("--server").arg(Build::Debug.server());
     }
@@ -36,26 +36,29 @@ pub(crate) fn compare(arguments: &[String]) -> Result<(), String> {
 /// Runs the stages selected by the arguments.
 pub(crate) fn run(arguments: &[String]) -> Result<(), String> {
     let (strict, names): (Vec<&str>, Vec<&str>) =
-        arguments.iter().map(String::as_str).partition(|word| *word == "--strict");
-    let chosen = choose(&names)?;
+        arguments.iter().map(String::as_str).partition(|arg| *arg == "--strict");
+    let selected = select(&names)?;
     tools::require(&[&tools::CC, &tools::GIT, &tools::GO, &tools::PYTHON, &tools::UTIL_LINUX])?;
     output::open()?;
-    println!("all output goes to {}", output::path().display());
-    let began = Instant::now();
-    let outcomes = run_jobs(jobs(&chosen, !strict.is_empty(), names.contains(&"all")));
-    let sum = summary::print(&outcomes, began.elapsed());
-    if sum.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
+    println!("the full output is in {}", output::path().display());
+    let started = Instant::now();
+    let outcomes = run_jobs(jobs(&selected, !strict.is_empty(), names.contains(&"all")));
+    let totals = summary::print(&outcomes, started.elapsed());
+    if totals.failed == 0 { Ok(()) } else { Err("tests failed".to_owned()) }
 }
 
 /// The name of the jobs that compile our binaries.
 const BUILD: &str = "build";
 
 /// Returns one job per stage, with each build job placed before the first stage that needs it.
-fn jobs(chosen: &[&Stage], is_strict: bool, is_all: bool) -> Vec<Job> {
+fn jobs(selected: &[&Stage], is_strict: bool, is_all: bool) -> Vec<Job> {
     let mut jobs = Vec::new();
     let mut built = Vec::new();
-    for stage in chosen {
-        let allowed = Allowed { of_machine: !is_strict, of_all: stage.set != Set::All };
+    for stage in selected {
+        let allowed = Allowed {
+            missing_prerequisites: !is_strict,
+            missing_extra_builds: stage.set != Set::All,
+        };
         let needs_programs = stage.build != Build::Nothing;
         let build = if is_all && needs_programs { Build::Release } else { stage.build };
         if needs_programs && !built.contains(&build) && std::env::var_os("ETCHED_BIN").is_none() {
@@ -90,7 +93,7 @@ fn run_jobs(jobs: Vec<Job>) -> Vec<Outcome> {
     outcomes
 }
 
-fn choose(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
+fn select(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
     let includes = |name: &str, stage: &Stage| match name {
         "default" | "quick" => stage.set == Set::Default,
         "gate" => stage.set <= Set::Gate,
@@ -103,7 +106,7 @@ fn choose(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
         let beyond_default = STAGES.iter().filter(|stage| stage.set != Set::Default);
         let known = beyond_default.map(|stage| stage.name).collect::<Vec<_>>().join(", ");
         return Err(format!(
-            "no stage is called {name:?}; there are {known}, and the sets default, gate and all"
+            "unknown stage {name:?}; the stages are {known}, and the sets are default, gate and all"
         ));
     }
     Ok(STAGES.iter().filter(|stage| names.iter().any(|name| includes(name, stage))).collect())
@@ -113,22 +116,22 @@ fn choose(names: &[&str]) -> Result<Vec<&'static Stage>, String> {
 mod tests {
     use super::*;
 
-    fn chosen(names: &[&str]) -> Vec<&'static str> {
-        choose(names).unwrap().iter().map(|stage| stage.name).collect()
+    fn selected(names: &[&str]) -> Vec<&'static str> {
+        select(names).unwrap().iter().map(|stage| stage.name).collect()
     }
 
     #[test]
     fn each_set_begins_with_the_smaller_one_and_none_searches_with_new_seeds() {
-        let gate = chosen(&["gate"]);
-        let all = chosen(&["all"]);
-        assert!(gate.starts_with(&chosen(&[])) && all.starts_with(&gate));
+        let gate = selected(&["gate"]);
+        let all = selected(&["all"]);
+        assert!(gate.starts_with(&selected(&[])) && all.starts_with(&gate));
         assert!(gate.contains(&"lint") && all.contains(&"upgrades") && !all.contains(&"search"));
     }
 
     #[test]
     fn a_name_selects_all_rows_of_its_stage_once_and_an_unknown_name_is_refused() {
-        assert_eq!(chosen(&["kube", "rust", "kube"]), ["rust", "rust", "kube"]);
-        assert!(choose(&["rust", "rost"]).is_err_and(|error| error.contains("rost")));
+        assert_eq!(selected(&["kube", "rust", "kube"]), ["rust", "rust", "kube"]);
+        assert!(select(&["rust", "rost"]).is_err_and(|error| error.contains("rost")));
     }
 
     #[test]
@@ -142,7 +145,7 @@ mod tests {
     #[test]
     fn only_the_set_all_asks_for_all_repetitions() {
         for is_all in [false, true] {
-            let jobs = jobs(&choose(&["robust"]).unwrap(), true, is_all);
+            let jobs = jobs(&select(&["robust"]).unwrap(), true, is_all);
             let mut variables = jobs.last().unwrap().commands[0].get_envs();
             assert_eq!(variables.any(|(name, _)| name == "ETCHED_TEST_ALL"), is_all);
         }
@@ -150,7 +153,7 @@ mod tests {
 
     #[test]
     fn only_a_failed_build_ends_the_run() {
-        let allowed = Allowed { of_machine: false, of_all: false };
+        let allowed = Allowed { missing_prerequisites: false, missing_extra_builds: false };
         let failing = |name| Job { name, commands: vec![Command::new("false")], allowed };
         let outcomes = run_jobs(vec![failing("rust"), failing(BUILD), failing("compat")]);
         assert_eq!(Vec::from_iter(outcomes.iter().map(|outcome| outcome.name)), ["rust", BUILD]);

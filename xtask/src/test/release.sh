@@ -1,11 +1,11 @@
-# Builds the programs of the commit $1 from git's history, and puts them into the folder $2/$1.
+# Builds the binaries of the commit $1, and copies them to the directory $2/$1.
 set -eu
 [ -d "$2/$1" ] && exit
-git cat-file -e "$1^{commit}" || { echo "FAIL this clone lacks the release $1: run git fetch --unshallow"; exit 1; }
+git cat-file -e "$1^{commit}" || { echo "FAIL the release commit $1 is missing from this clone: run git fetch --unshallow"; exit 1; }
 # The sources are outside the workspace, so that cargo does not read its settings.
 sources=$(mktemp -d)
 trap 'rm -rf "$sources"' EXIT
-# All releases share one build folder. Cargo compares the times of files, so the files get the current time.
+# All releases share one build directory. Cargo compares modification times, so tar must set them to the present.
 git archive "$1" | tar -x -m -C "$sources"
 cd "$sources"
 CARGO_TARGET_DIR="$2/build" CARGO_BUILD_BUILD_DIR="$2/build" CARGO_INCREMENTAL=0 \

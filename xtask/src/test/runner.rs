@@ -33,8 +33,8 @@ pub(super) struct Outcome {
     /// Instructions for rerunning each failed command.
     pub(super) hints: Vec<String>,
     pub(super) skips: Vec<Skip>,
-    pub(super) spent: Duration,
-    pub(super) processor: Duration,
+    pub(super) elapsed: Duration,
+    pub(super) cpu_time: Duration,
 }
 
 impl Job {
@@ -43,15 +43,15 @@ impl Job {
         let mut outcome = Outcome { name, ..Outcome::default() };
         for command in self.commands {
             let failed = outcome.totals.failed;
-            let repetition = repetition(&command);
-            outcome.count(command, self.allowed);
+            let rerun_command = rerun_command(&command);
+            outcome.run_command(command, self.allowed);
             if outcome.totals.failed > failed {
-                outcome.hints.push(format!("to repeat it: {repetition}"));
+                outcome.hints.push(format!("to reproduce: {rerun_command}"));
             }
         }
         output::line(
             name,
-            &format!("== {} failed, {} s", outcome.totals.failed, outcome.spent.as_secs()),
+            &format!("== {} failed, {} s", outcome.totals.failed, outcome.elapsed.as_secs()),
             true,
         );
         outcome
@@ -61,59 +61,59 @@ impl Job {
 impl Outcome {
     /// Runs a command, and adds up the results that it reports. A command that fails without reporting a failed test
     /// counts as one failure, and so does each skip that is not allowed.
-    fn count(&mut self, command: Command, allowed: Allowed) {
-        let shown = shown(&command);
-        let began = Instant::now();
-        output::line(self.name, &format!("-- {shown}"), true);
+    fn run_command(&mut self, command: Command, allowed: Allowed) {
+        let command_line = command_line(&command);
+        let started = Instant::now();
+        output::line(self.name, &format!("-- {command_line}"), true);
         let (mut child, pipe) = match start(command) {
             Ok(started) => started,
-            Err(error) => return self.fail(&format!("{shown}: {error}")),
+            Err(error) => return self.fail(&format!("{command_line}: {error}")),
         };
         let totals = self.read(pipe, allowed);
-        let processor = processor_time(&child).unwrap_or_default();
+        let cpu_time = read_cpu_time(&child).unwrap_or_default();
         let last_lines = self.failures.end_command();
         if !child.wait().is_ok_and(|status| status.success()) && totals.failed == 0 {
-            self.fail(format!("{shown}\n{last_lines}").trim_end());
+            self.fail(format!("{command_line}\n{last_lines}").trim_end());
         }
-        let spent = began.elapsed();
+        let elapsed = started.elapsed();
         output::line(
             self.name,
-            &format!("-- {spent:.1?}, processor time {processor:.1?}, for {shown}"),
+            &format!("-- {elapsed:.1?}, CPU time {cpu_time:.1?}, for {command_line}"),
             false,
         );
         self.totals = self.totals.plus(totals);
-        self.spent += spent;
-        self.processor += processor;
+        self.elapsed += elapsed;
+        self.cpu_time += cpu_time;
     }
 
     /// Reads all output of a command, and returns the command's own totals.
     fn read(&mut self, pipe: PipeReader, allowed: Allowed) -> Totals {
         let mut tally = Tally::default();
         let mut skips = Skips::default();
-        let mut named = 0;
+        let mut named_skips = 0;
         for line in BufReader::new(pipe).split(b'\n').map_while(Result::ok) {
             let text = String::from_utf8_lossy(&line);
             let text = text.trim_end();
             output::line(self.name, text, self.failures.line(text) || is_progress(text));
             tally.line(text);
             if let Some(skip) = skips.line(text) {
-                if let Some(objection) = allowed.objection(&skip) {
-                    self.fail(&objection);
+                if let Some(violation) = allowed.violation(&skip) {
+                    self.fail(&violation);
                 }
                 self.skips.push(skip);
-                named += 1;
+                named_skips += 1;
             }
         }
         // The runner for etcd's suite is exempt, because it does not print the names of skipped tests. That runner does
         // its own check, and fails on any case that is missing from its lists.
-        if !self.name.starts_with("common") && tally.totals().skipped > named {
-            self.fail("a test without a name was skipped");
+        if !self.name.starts_with("common") && tally.totals().skipped > named_skips {
+            self.fail("a test was skipped, but its name was not printed");
         }
         tally.totals()
     }
 
-    fn fail(&mut self, what: &str) {
-        let text = format!("FAIL {what}");
+    fn fail(&mut self, message: &str) {
+        let text = format!("FAIL {message}");
         output::line(self.name, &text, true);
         self.failures.keep(&text);
         self.totals.failed += 1;
@@ -127,7 +127,7 @@ fn is_progress(line: &str) -> bool {
 
 /// Returns the CPU time of a command and of the children that it has waited for. Linux keeps this data until `wait` is
 /// called.
-fn processor_time(child: &Child) -> Option<Duration> {
+fn read_cpu_time(child: &Child) -> Option<Duration> {
     let status = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).ok()?;
     // The fields utime, stime, cutime and cstime, in hundredths of a second.
     let fields = status.rsplit_once(") ")?.1.split(' ').skip(11).take(4);
@@ -145,30 +145,30 @@ fn start(mut command: Command) -> std::io::Result<(Child, PipeReader)> {
 }
 
 /// Returns a shell command line that reruns the command with the same directory and environment variables.
-fn repetition(command: &Command) -> String {
-    let quote = |word: &OsStr| format!("'{}'", word.to_string_lossy().replace('\'', r"'\''"));
+fn rerun_command(command: &Command) -> String {
+    let quote = |arg: &OsStr| format!("'{}'", arg.to_string_lossy().replace('\'', r"'\''"));
     let directory =
         command.get_current_dir().map(|path| format!("cd {} &&", quote(path.as_os_str())));
     let variables = command
         .get_envs()
         .filter_map(|(name, value)| Some(format!("{}={}", name.display(), quote(value?))));
-    let words = std::iter::once(command.get_program()).chain(command.get_args()).map(quote);
+    let args = std::iter::once(command.get_program()).chain(command.get_args()).map(quote);
     format!(
         "({})",
-        directory.into_iter().chain(variables).chain(words).collect::<Vec<_>>().join(" ")
+        directory.into_iter().chain(variables).chain(args).collect::<Vec<_>>().join(" ")
     )
 }
 
-fn shown(command: &Command) -> String {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+fn command_line(command: &Command) -> String {
+    let args = std::iter::once(command.get_program()).chain(command.get_args());
+    args.map(|arg| arg.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const STRICT: Allowed = Allowed { of_machine: false, of_all: true };
+    const STRICT: Allowed = Allowed { missing_prerequisites: false, missing_extra_builds: true };
 
     fn shell(script: &str) -> Command {
         let mut command = Command::new("sh");
@@ -176,13 +176,13 @@ mod tests {
         command
     }
 
-    fn count(command: Command) -> Totals {
+    fn run_command(command: Command) -> Totals {
         Job { name: "compat", commands: vec![command], allowed: STRICT }.run().totals
     }
 
     #[test]
     fn a_command_that_fails_silently_is_one_failure() {
-        assert_eq!(count(shell("exit 3")), Totals { failed: 1, ..Totals::default() });
+        assert_eq!(run_command(shell("exit 3")), Totals { failed: 1, ..Totals::default() });
     }
 
     #[test]
@@ -191,27 +191,27 @@ mod tests {
         command.env("WORD", "a b").current_dir("/");
         let outcome = Job { name: "compat", commands: vec![command], allowed: STRICT }.run();
         assert!(outcome.failures.lines()[0].ends_with("it's a b in /"));
-        let again =
-            shell(outcome.hints[0].strip_prefix("to repeat it: ").unwrap()).output().unwrap();
-        assert_eq!((again.status.code(), &again.stdout[..]), (Some(3), &b"it's a b in /\n"[..]));
+        let rerun =
+            shell(outcome.hints[0].strip_prefix("to reproduce: ").unwrap()).output().unwrap();
+        assert_eq!((rerun.status.code(), &rerun.stdout[..]), (Some(3), &b"it's a b in /\n"[..]));
     }
 
     #[test]
     fn a_failing_command_keeps_its_own_count() {
-        let loud = shell("echo '1 passed, 2 failed, 0 skipped'; exit 1");
-        assert_eq!(count(loud), Totals { passed: 1, failed: 2, skipped: 0 });
+        let command = shell("echo '1 passed, 2 failed, 0 skipped'; exit 1");
+        assert_eq!(run_command(command), Totals { passed: 1, failed: 2, skipped: 0 });
     }
 
     #[test]
     fn a_skipped_test_fails_unless_its_capability_may_be_missing() {
-        for (said, failed) in [
+        for (output, failed) in [
             ("--- SKIP: TestNew (0.00s)", 1),
             ("0 passed, 0 failed, 1 skipped", 1),
             ("SKIP TestNew: [needs root]\n0 passed, 0 failed, 1 skipped", 1),
             ("SKIP TestNew: [needs $LONG]\n0 passed, 0 failed, 1 skipped", 0),
         ] {
-            let totals = count(shell(&format!("echo '{said}'")));
-            assert_eq!(totals, Totals { passed: 0, failed, skipped: 1 }, "{said}");
+            let totals = run_command(shell(&format!("echo '{output}'")));
+            assert_eq!(totals, Totals { passed: 0, failed, skipped: 1 }, "{output}");
         }
     }
 

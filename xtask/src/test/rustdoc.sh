@@ -1,4 +1,4 @@
 #!/bin/sh
-# Runs the lints of rustdoc, and writes no pages: their search index takes most of the time. The option is unstable.
-# If cargo itself had this variable, it would compile libraries again.
+# Runs rustdoc's lints without writing pages, whose search index takes most of the time. The option is unstable.
+# Setting RUSTC_BOOTSTRAP for cargo itself would recompile the dependencies.
 RUSTC_BOOTSTRAP=1 exec rustdoc -Zunstable-options --check "$@"

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 /// The capabilities that only `cargo xtask test all` builds.
-const OF_ALL: [&str; 3] = ["etcd-3.8", "kubernetes-1.37", "$ETCHED_OLD_BIN"];
+const EXTRA_BUILDS: [&str; 3] = ["etcd-3.8", "kubernetes-1.37", "$ETCHED_OLD_BIN"];
 
 /// A test that did not run.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,9 +23,9 @@ pub(super) struct Skips {
 
 impl Skips {
     pub(super) fn line(&mut self, line: &str) -> Option<Skip> {
-        let named = line.split_once("[needs ").and_then(|(_, rest)| rest.split_once(']'));
-        let capability = named.map(|(capability, _)| capability.to_owned());
-        let Some(test) = reported(line) else {
+        let needs = line.split_once("[needs ").and_then(|(_, rest)| rest.split_once(']'));
+        let capability = needs.map(|(capability, _)| capability.to_owned());
+        let Some(test) = skipped_test(line) else {
             self.reasons.extend(capability);
             return None;
         };
@@ -35,7 +35,7 @@ impl Skips {
 }
 
 /// Returns the test's name if the line reports a skipped test.
-fn reported(line: &str) -> Option<&str> {
+fn skipped_test(line: &str) -> Option<&str> {
     let line = line.trim_start();
     if let Some(name) = line.strip_prefix("test ") {
         return name.split_once(" ... ignored").map(|(name, _)| name);
@@ -49,33 +49,33 @@ fn reported(line: &str) -> Option<&str> {
 #[derive(Clone, Copy)]
 pub(super) struct Allowed {
     /// Whether root access, namespaces and external programs may be missing.
-    pub(super) of_machine: bool,
+    pub(super) missing_prerequisites: bool,
     /// Whether the capabilities that only `cargo xtask test all` builds may be missing.
-    pub(super) of_all: bool,
+    pub(super) missing_extra_builds: bool,
 }
 
 impl Allowed {
     /// Returns an error message if this skip is not allowed.
-    pub(super) fn objection(self, Skip { test, capability }: &Skip) -> Option<String> {
+    pub(super) fn violation(self, Skip { test, capability }: &Skip) -> Option<String> {
         let Some(capability) = capability.as_deref() else {
-            return Some(format!("{test} was skipped, and names no missing capability"));
+            return Some(format!("{test} was skipped, without naming a missing capability"));
         };
-        let is_allowed = if OF_ALL.contains(&capability) {
-            self.of_all
+        let is_allowed = if EXTRA_BUILDS.contains(&capability) {
+            self.missing_extra_builds
         } else {
-            self.of_machine || capability.starts_with('$')
+            self.missing_prerequisites || capability.starts_with('$')
         };
-        (!is_allowed).then(|| format!("{test} was skipped, but this run must have {capability}"))
+        (!is_allowed).then(|| format!("{test} was skipped, but this run requires {capability}"))
     }
 }
 
 /// Returns advice on how to obtain a capability.
-pub(super) fn remedy(capability: &str) -> &'static str {
+pub(super) fn advice(capability: &str) -> &'static str {
     match capability {
-        _ if OF_ALL.contains(&capability) => "other stages of `cargo xtask test all` have it",
-        _ if capability.starts_with('$') => "this variable starts a long run",
+        _ if EXTRA_BUILDS.contains(&capability) => "`cargo xtask test all` builds it",
+        _ if capability.starts_with('$') => "set this variable to run the long tests",
         "kube-apiserver" => "install micromamba, which downloads it",
-        "root" => "run as root, with the right to mount",
+        "root" => "run as root, with permission to mount file systems",
         "namespaces" => "allow user namespaces, or run as root",
         _ => "install it",
     }
@@ -108,9 +108,12 @@ mod tests {
 
     #[test]
     fn a_skip_is_allowed_by_the_kind_of_its_capability() {
-        let allowed = |of_machine, of_all| {
-            [None, Some("root"), Some("etcd-3.8"), Some("$LONG")]
-                .map(|need| Allowed { of_machine, of_all }.objection(&skip("a", need)).is_none())
+        let allowed = |missing_prerequisites, missing_extra_builds| {
+            [None, Some("root"), Some("etcd-3.8"), Some("$LONG")].map(|need| {
+                Allowed { missing_prerequisites, missing_extra_builds }
+                    .violation(&skip("a", need))
+                    .is_none()
+            })
         };
         assert_eq!(allowed(true, true), [false, true, true, true]);
         assert_eq!(allowed(false, true), [false, false, true, true]);

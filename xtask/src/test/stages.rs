@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::tools::{self, through};
+use crate::tools::{self, wrap};
 
 /// The released commits, each with the tests that upgrade from it. The first two releases predate the repair feature.
 const RELEASES: [(&str, &str); 6] = [
@@ -30,7 +30,7 @@ const TOOL_PACKAGES: [&str; 7] = [
 const LIBRARY_RELEASE: &str = "487fcd442936";
 
 /// The options for the `robust` suite in the gate.
-const ROBUST_OF_GATE: [&str; 4] = ["--seed=1", "--rounds=30", "--minutes=60", "robust"];
+const GATE_ROBUST_OPTIONS: [&str; 4] = ["--seed=1", "--rounds=30", "--minutes=60", "robust"];
 
 /// A group of tests. A stage that is split between two sets has two rows with the same name.
 pub(super) struct Stage {
@@ -67,28 +67,28 @@ pub(super) enum Build {
 }
 
 pub(super) const STAGES: &[Stage] = &[
-    stage("rust", Set::Default, Build::Nothing, rust_of_server),
-    stage("compat", Set::Default, Build::Server, || vec![parts(&["core", "etcd3"])]),
+    stage("rust", Set::Default, Build::Nothing, server_rust),
+    stage("compat", Set::Default, Build::Server, || vec![suites(&["core", "etcd3"])]),
     stage("rust", Set::Gate, Build::Nothing, other_rust),
     stage("compat", Set::Gate, Build::Debug, compat),
     stage("crash", Set::Gate, Build::Debug, || crash(1)),
     stage("robust", Set::Gate, Build::Debug, robust),
     stage("applications", Set::Gate, Build::Debug, applications),
-    stage("kube", Set::Gate, Build::Debug, || vec![parts(&["kube-apiserver"])]),
-    stage("console", Set::Gate, Build::Debug, || vec![parts(&["console"])]),
+    stage("kube", Set::Gate, Build::Debug, || vec![suites(&["kube-apiserver"])]),
+    stage("console", Set::Gate, Build::Debug, || vec![suites(&["console"])]),
     stage("fixtures", Set::Gate, Build::Debug, fixtures),
     stage("lint", Set::Gate, Build::Nothing, lint),
     stage("site", Set::Gate, Build::Nothing, site),
     stage("publish", Set::Gate, Build::Nothing, publish),
     stage("timed", Set::All, Build::Release, timed),
-    stage("operator", Set::All, Build::Release, || vec![parts(&["operator"])]),
-    stage("faults", Set::All, Build::Release, || vec![parts(&["faults"])]),
+    stage("operator", Set::All, Build::Release, || vec![suites(&["operator"])]),
+    stage("faults", Set::All, Build::Release, || vec![suites(&["faults"])]),
     stage("common", Set::All, Build::Release, || common(&[])),
     stage("common-tls", Set::All, Build::Release, || common(&["--tls=TLS"])),
-    stage("clients", Set::All, Build::Release, || vec![parts(&["clients"])]),
+    stage("clients", Set::All, Build::Release, || vec![suites(&["clients"])]),
     stage("etcd-newest", Set::All, Build::Release, etcd_newest),
     stage("etcd-older", Set::All, Build::Release, etcd_older),
-    stage("kube-newest", Set::All, Build::Release, || vec![parts(&["kube"])]),
+    stage("kube-newest", Set::All, Build::Release, || vec![suites(&["kube"])]),
     stage("upgrades", Set::All, Build::Release, upgrades),
     stage("dist", Set::All, Build::Release, dist),
     stage("systems", Set::All, Build::Nothing, systems),
@@ -143,7 +143,7 @@ fn cargo_test(arguments: &[&str]) -> Command {
 }
 
 /// The unit tests of the server's crates, and a few seeds of the simulation.
-fn rust_of_server() -> Vec<Command> {
+fn server_rust() -> Vec<Command> {
     let without_tools = |arguments: &[&str]| {
         let mut tests = cargo_test(&["--workspace", "--no-default-features"]);
         tests.args(TOOL_PACKAGES.map(|package| format!("--exclude={package}"))).args(arguments);
@@ -158,18 +158,18 @@ fn rust_of_server() -> Vec<Command> {
 /// The unit tests of the tools, and the integration tests and documentation tests of all crates.
 fn other_rust() -> Vec<Command> {
     // The `codegen` feature enables the tests for the generated sources.
-    let everywhere = ["--workspace", "--features=xtask/codegen"];
-    let mut commands = vec![cargo_test(&[&everywhere[..], &["--no-run"]].concat())];
+    let workspace = ["--workspace", "--features=xtask/codegen"];
+    let mut commands = vec![cargo_test(&[&workspace[..], &["--no-run"]].concat())];
     let mut unit = cargo_test(&["--lib", "--features=xtask/codegen"]);
     unit.args(TOOL_PACKAGES.map(|package| format!("--package={package}")));
-    let mut integration = cargo_test(&[&everywhere[..], &["--test=*"]].concat());
+    let mut integration = cargo_test(&[&workspace[..], &["--test=*"]].concat());
     for (variable, shell) in [("ZSH_BIN", tools::ZSH), ("FISH_BIN", tools::FISH)] {
         if let Some(installation) = shell.installation() {
             commands.extend(installation);
             integration.env(variable, shell.program());
         }
     }
-    commands.extend([unit, integration, cargo_test(&[&everywhere[..], &["--doc"]].concat())]);
+    commands.extend([unit, integration, cargo_test(&[&workspace[..], &["--doc"]].concat())]);
     commands
 }
 
@@ -181,9 +181,9 @@ fn lint() -> Vec<Command> {
     doc.env("RUSTDOC", crate::root().join("xtask/src/test/rustdoc.sh"));
     let mut clippy = tools::cargo(&["clippy", "--workspace", "--all-targets", "--keep-going"]);
     clippy.args(["--", "-D", "warnings"]);
-    let others = tools::command(".", "python3", &["-B", "xtask/lint"]);
+    let go_and_python = tools::command(".", "python3", &["-B", "xtask/lint"]);
     let bugs = crate::bugs::program(&["--check".to_owned()], &gate_commands());
-    vec![tools::cargo(&["fmt", "--all", "--check"]), clippy, doc, others, bugs]
+    vec![tools::cargo(&["fmt", "--all", "--check"]), clippy, doc, go_and_python, bugs]
 }
 
 fn site() -> Vec<Command> {
@@ -197,7 +197,7 @@ fn systems() -> Vec<Command> {
     // dependencies that need a Windows compiler.
     let windows = check_for(&rust, "etched-proto", "x86_64-pc-windows-msvc");
     commands.push(check_for(&rust, "etched", "aarch64-apple-darwin"));
-    commands.push(through(&["sh", "xtask/src/test/windows.sh"], &windows));
+    commands.push(wrap(&["sh", "xtask/src/test/windows.sh"], &windows));
     commands
 }
 
@@ -245,7 +245,7 @@ fn publish() -> Vec<Command> {
 }
 
 /// Builds a `compat-tests/run` command with the given suites and options.
-fn parts(arguments: &[&str]) -> Command {
+fn suites(arguments: &[&str]) -> Command {
     tools::command("compat-tests", "./run", arguments)
 }
 
@@ -262,8 +262,8 @@ fn in_namespaces(name: &str, commands: Vec<Command>) -> Vec<Command> {
 
 fn compat() -> Vec<Command> {
     vec![
-        parts(&["api", "ctl", "peer", "examples", "aetcd"]),
-        parts(&["--timed=skip", "clusters", "proxies"]),
+        suites(&["api", "ctl", "peer", "examples", "aetcd"]),
+        suites(&["--timed=skip", "clusters", "proxies"]),
         go_test("compat-tests/descriptors", &["./..."]),
         go_test("compat-tests", &["./support/disks", "./support/relay", "./bench/load"]),
     ]
@@ -271,7 +271,7 @@ fn compat() -> Vec<Command> {
 
 /// The cluster and proxy tests that make timing assertions.
 fn timed() -> Vec<Command> {
-    vec![parts(&["--timed=only", "clusters", "proxies"])]
+    vec![suites(&["--timed=only", "clusters", "proxies"])]
 }
 
 fn common(arguments: &[&str]) -> Vec<Command> {
@@ -287,12 +287,12 @@ fn crash(seed: u64) -> Vec<Command> {
 }
 
 fn robust() -> Vec<Command> {
-    vec![parts(&ROBUST_OF_GATE), go_test("compat-tests", &["./robust", "./robust/promises"])]
+    vec![suites(&GATE_ROBUST_OPTIONS), go_test("compat-tests", &["./robust", "./robust/promises"])]
 }
 
 /// The few fault scenarios with clients that need no compiler. The stage `faults` has all scenarios and clients.
 fn applications() -> Vec<Command> {
-    vec![parts(&["--only=ScriptsKeep|AHolding", "faults"])]
+    vec![suites(&["--only=ScriptsKeep|AHolding", "faults"])]
 }
 
 /// Tests the fixtures that start a server: the pytest fixture, run from source, and the Go package.
@@ -302,17 +302,17 @@ fn fixtures() -> Vec<Command> {
 }
 
 fn etcd_newest() -> Vec<Command> {
-    vec![parts(&["--newest-etcd", "--only=Etcd38|NewerEtcd", "ctl", "clusters"])]
+    vec![suites(&["--newest-etcd", "--only=Etcd38|NewerEtcd", "ctl", "clusters"])]
 }
 
 /// The long tests with etcd 3.5.
 fn etcd_older() -> Vec<Command> {
-    let mut moves =
-        parts(&["--only=Etcd35|MoveFromBitnami", "--rounds=8", "kube-apiserver", "operator"]);
-    moves.env("ETCHED_LONG_MOVES", "1");
-    let mut faults = parts(&["--seed=1", "--rounds=25", "--minutes=60", "robust"]);
+    let mut migrations =
+        suites(&["--only=Etcd35|MoveFromBitnami", "--rounds=8", "kube-apiserver", "operator"]);
+    migrations.env("ETCHED_LONG_MOVES", "1");
+    let mut faults = suites(&["--seed=1", "--rounds=25", "--minutes=60", "robust"]);
     faults.env("ETCHED_BESIDE_35", "1");
-    vec![moves, faults]
+    vec![migrations, faults]
 }
 
 fn upgrades() -> Vec<Command> {
@@ -323,8 +323,8 @@ fn upgrades() -> Vec<Command> {
         commands.push(tools::command(".", "sh", &script));
         // Set the variable through `env`, so that the printed command shows the release.
         let old = format!("ETCHED_OLD_BIN={}", directory.join(release).join("etched").display());
-        let run = parts(&["--only", tests, "api", "ctl", "clusters"]);
-        commands.push(through(&["env", &old], &run));
+        let run = suites(&["--only", tests, "api", "ctl", "clusters"]);
+        commands.push(wrap(&["env", &old], &run));
     }
     let script = ["xtask/src/test/library.sh", LIBRARY_RELEASE, &directory.to_string_lossy()];
     commands.push(tools::command(".", "sh", &script));
@@ -338,12 +338,12 @@ fn dist() -> Vec<Command> {
     files.arg(Build::Release.server().with_file_name(""));
     let fixture = tools::command(".", "python3", &["packaging/python/check.py"]);
     // The fixture must find the server in the wheel.
-    vec![files, through(&["env", "--unset=ETCHED_BIN"], &fixture)]
+    vec![files, wrap(&["env", "--unset=ETCHED_BIN"], &fixture)]
 }
 
 fn kube_suites() -> Vec<Command> {
-    let suites = tools::command("compat-tests", "python3", &["long/kube-suites/run.py"]);
-    in_namespaces("Kubernetes' suites", vec![suites])
+    let run = tools::command("compat-tests", "python3", &["long/kube-suites/run.py"]);
+    in_namespaces("Kubernetes' suites", vec![run])
 }
 
 /// Tests the Debian package, power failures and a kubelet in an emulated machine.
@@ -356,9 +356,9 @@ fn search() -> Vec<Command> {
     let seed = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let seeds = ["ETCHED_SEED", "PROPTEST_RNG_SEED"].map(|name| format!("{name}={seed}"));
     let seeded = ["env", "ETCHED_FUZZ_SECONDS=10", "ETCHED_TEST_ALL=1", &seeds[0], &seeds[1]];
-    let clusters = vec![parts(&["--rounds=12", "operator"]), parts(&["--minutes=15", "robust"])];
-    let tests = [rust_of_server(), other_rust(), compat(), crash(seed), clusters];
+    let clusters = vec![suites(&["--rounds=12", "operator"]), suites(&["--minutes=15", "robust"])];
+    let tests = [server_rust(), other_rust(), compat(), crash(seed), clusters];
     let mut commands = vec![tools::cargo(&["xtask", "sim", "--minutes", "5"])];
-    commands.extend(tests.iter().flatten().map(|command| through(&seeded, command)));
+    commands.extend(tests.iter().flatten().map(|command| wrap(&seeded, command)));
     commands
 }

@@ -22,9 +22,9 @@ impl Totals {
 /// summary line.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
-    added: Totals,
+    sum: Totals,
     /// The last plain summary line. If a command prints several, the last one is their total.
-    plain: Option<Totals>,
+    summary: Option<Totals>,
     /// The number of skips since cargo's last result line. Cargo counts a test that skips itself as passed.
     recent_skips: u64,
 }
@@ -35,13 +35,13 @@ impl Tally {
             let counts = result.split_once(". ").map_or(result, |(_, counts)| counts);
             let mut counts = counts_in(counts.split(';'), "ignored").unwrap_or_default();
             counts.passed = counts.passed.saturating_sub(std::mem::take(&mut self.recent_skips));
-            self.added = self.added.plus(counts);
+            self.sum = self.sum.plus(counts);
         } else if let Some(outcome) = line.strip_prefix("--- ") {
             match outcome.split_once(": ") {
-                Some(("PASS", _)) => self.added.passed += 1,
-                Some(("FAIL", _)) => self.added.failed += 1,
+                Some(("PASS", _)) => self.sum.passed += 1,
+                Some(("FAIL", _)) => self.sum.failed += 1,
                 Some(("SKIP", _)) => {
-                    self.added.skipped += 1;
+                    self.sum.skipped += 1;
                     self.recent_skips += 1;
                 }
                 _ => {}
@@ -49,18 +49,18 @@ impl Tally {
         } else {
             let counts = line.split_once(": ").filter(|(word, _)| !word.contains(' '));
             let counts = counts.map_or(line, |(_, counts)| counts);
-            self.plain = counts_in(counts.split(','), "skipped").or(self.plain);
+            self.summary = counts_in(counts.split(','), "skipped").or(self.summary);
         }
     }
 
     pub(super) fn totals(&self) -> Totals {
-        self.plain.unwrap_or(self.added)
+        self.summary.unwrap_or(self.sum)
     }
 }
 
-/// Parses counts such as "3 passed" and "0 failed", plus the skip count labelled `left_out`. Returns `None` for any
-/// other line.
-fn counts_in<'a>(parts: impl Iterator<Item = &'a str>, left_out: &str) -> Option<Totals> {
+/// Parses counts such as "3 passed" and "0 failed", plus the skip count labelled `skipped_label`. Returns `None` for
+/// any other line.
+fn counts_in<'a>(parts: impl Iterator<Item = &'a str>, skipped_label: &str) -> Option<Totals> {
     let mut totals = Totals::default();
     let mut seen = 0;
     for part in parts {
@@ -69,7 +69,7 @@ fn counts_in<'a>(parts: impl Iterator<Item = &'a str>, left_out: &str) -> Option
         match word {
             "passed" => totals.passed = number.ok()?,
             "failed" => totals.failed = number.ok()?,
-            word if word == left_out => totals.skipped = number.ok()?,
+            word if word == skipped_label => totals.skipped = number.ok()?,
             _ => continue,
         }
         seen += 1;

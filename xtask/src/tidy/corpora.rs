@@ -7,26 +7,28 @@ use crate::files::TextFile;
 /// Reports corpus directories that no target reads.
 pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
     let directory = |path: &String| {
-        let (owner, rest) = path.split_once("/corpus/")?;
-        Some((owner.to_owned(), rest.split('/').next()?.to_owned()))
+        let (crate_path, rest) = path.split_once("/corpus/")?;
+        Some((crate_path.to_owned(), rest.split('/').next()?.to_owned()))
     };
     let directories: BTreeSet<_> = paths.iter().filter_map(directory).collect();
-    let unread = directories.into_iter().filter(|(owner, name)| !is_target(files, owner, name));
-    unread
-        .map(|(owner, name)| {
-            format!("{owner}/corpus/{name}: there is no fuzz target of that name in {owner}")
+    let unused =
+        directories.into_iter().filter(|(crate_path, name)| !is_target(files, crate_path, name));
+    unused
+        .map(|(crate_path, name)| {
+            format!("{crate_path}/corpus/{name}: {crate_path} has no fuzz target with this name")
         })
         .collect()
 }
 
 /// Whether a fuzz target has this name. Looks for the quoted name anywhere in a file that creates a target, since the
 /// name is not always in the `Target::new` call.
-fn is_target(files: &[TextFile], owner: &str, name: &str) -> bool {
+fn is_target(files: &[TextFile], crate_path: &str, name: &str) -> bool {
     let quoted = format!("\"{name}\"");
-    let mut own = files.iter().filter(|file| {
-        file.is_rust() && file.path.strip_prefix(owner).is_some_and(|rest| rest.starts_with('/'))
+    let mut crate_files = files.iter().filter(|file| {
+        file.is_rust()
+            && file.path.strip_prefix(crate_path).is_some_and(|rest| rest.starts_with('/'))
     });
-    own.any(|file| file.text.contains("Target::new(") && file.text.contains(&quoted))
+    crate_files.any(|file| file.text.contains("Target::new(") && file.text.contains(&quoted))
 }
 
 #[cfg(test)]
@@ -38,7 +40,7 @@ mod tests {
     fn every_corpus_is_some_targets() {
         let files = crate::files::tracked_files();
         let paths = crate::files::tracked_paths();
-        crate::files::nothing_in(&check(&files.unwrap(), &paths.unwrap()));
+        crate::files::assert_no_failures(&check(&files.unwrap(), &paths.unwrap()));
     }
 
     #[test]
@@ -50,8 +52,8 @@ mod tests {
         ];
         let paths =
             ["crates/a/corpus/rows/1", "crates/a/corpus/states/1", "crates/b/corpus/rows/1"];
-        let said = check(&files, &paths.map(str::to_owned));
-        assert_eq!(said.len(), 2, "{said:?}");
-        assert!(said[0].starts_with("crates/a/corpus/states:"), "{said:?}");
+        let failures = check(&files, &paths.map(str::to_owned));
+        assert_eq!(failures.len(), 2, "{failures:?}");
+        assert!(failures[0].starts_with("crates/a/corpus/states:"), "{failures:?}");
     }
 }

@@ -362,7 +362,7 @@ const OWNED: [(&str, &[&str]); 5] = [
 ];
 
 /// Test support crates. Any crate may use them in tests, but not as a regular dependency.
-const FAKES: [&str; 3] = ["etched-sim", "etched-fuzz", "etched-test-features"];
+const TEST_SUPPORT: [&str; 3] = ["etched-sim", "etched-fuzz", "etched-test-features"];
 
 /// Each entry lists the workspace crates that a crate may use only in its tests. Those tests start a whole server, or a
 /// member without its listeners.
@@ -390,7 +390,7 @@ const ONLY_IN_TESTS: [(&str, &[&str]); 2] = [
 ];
 
 /// Crates that tests list as a dependency only to enable the same features as all other tests.
-const FOR_THEIR_FEATURES: [&str; 2] = ["etched-apply", "etched-member"];
+const FEATURE_ONLY: [&str; 2] = ["etched-apply", "etched-member"];
 
 /// A direct dependency of a crate.
 struct Edge {
@@ -402,39 +402,40 @@ struct Edge {
 /// Reports forbidden dependencies.
 pub(super) fn check() -> Result<Vec<String>, String> {
     let metadata = super::metadata(&["--no-deps"])?;
-    let packages = super::list_of(&metadata, "packages");
-    let names: Vec<&str> = packages.iter().map(|package| super::text_of(package, "name")).collect();
-    let mut failures = without_rule(&names);
-    failures.extend(packages.iter().flat_map(edges).filter_map(|edge| refuse(&edge)));
+    let packages = super::array_field(&metadata, "packages");
+    let names: Vec<&str> =
+        packages.iter().map(|package| super::string_field(package, "name")).collect();
+    let mut failures = unmatched_rules(&names);
+    failures.extend(packages.iter().flat_map(edges).filter_map(|edge| check_edge(&edge)));
     for rule in &RULES {
-        failures.extend(reached(rule, &tree(rule.name)?));
+        failures.extend(banned_dependencies(rule, &tree(rule.name)?));
     }
     Ok(failures)
 }
 
 fn edges(package: &serde_json::Value) -> Vec<Edge> {
-    let dependencies = super::list_of(package, "dependencies").iter();
+    let dependencies = super::array_field(package, "dependencies").iter();
     dependencies
         .map(|dependency| Edge {
-            from: super::text_of(package, "name").to_owned(),
-            to: super::text_of(dependency, "name").to_owned(),
-            only_in_tests: super::text_of(dependency, "kind") == "dev",
+            from: super::string_field(package, "name").to_owned(),
+            to: super::string_field(dependency, "name").to_owned(),
+            only_in_tests: super::string_field(dependency, "kind") == "dev",
         })
         .collect()
 }
 
-fn without_rule(names: &[&str]) -> Vec<String> {
+fn unmatched_rules(names: &[&str]) -> Vec<String> {
     let known = |name: &str| RULES.iter().any(|rule| rule.name == name);
     let new = names.iter().filter(|name| !known(name));
-    let gone = RULES.iter().filter(|rule| !names.contains(&rule.name));
-    new.map(|name| format!("crate {name} has no row in tidy's table of crates"))
-        .chain(
-            gone.map(|rule| format!("tidy's table of crates names {}: no such crate", rule.name)),
-        )
+    let removed = RULES.iter().filter(|rule| !names.contains(&rule.name));
+    new.map(|name| format!("crate {name} has no rule in xtask/src/tidy/crates.rs"))
+        .chain(removed.map(|rule| {
+            format!("xtask/src/tidy/crates.rs lists {}, which does not exist", rule.name)
+        }))
         .collect()
 }
 
-fn refuse(edge: &Edge) -> Option<String> {
+fn check_edge(edge: &Edge) -> Option<String> {
     let Edge { from, to, only_in_tests } = edge;
     // This crate lists libraries only to enable their features.
     if from == "etched-test-features" && !to.starts_with("etched") {
@@ -442,18 +443,21 @@ fn refuse(edge: &Edge) -> Option<String> {
     }
     let owners = OWNED.iter().find(|(package, _)| package == to).map(|(_, owners)| owners);
     if let Some(owners) = owners.filter(|owners| !owners.contains(&from.as_str())) {
-        return Some(format!("{from} names {to}, which belongs to {}", owners.join(" and ")));
+        return Some(format!(
+            "{from} depends on {to}, which only {} may use",
+            owners.join(" and ")
+        ));
     }
-    let ours = RULES.iter().any(|rule| rule.name == to);
+    let is_workspace_crate = RULES.iter().any(|rule| rule.name == to);
     let rule = RULES.iter().find(|rule| rule.name == from)?;
     let allowed = rule.may_use.contains(&to.as_str()) || (*only_in_tests && is_for_tests(from, to));
-    (ours && !allowed)
-        .then(|| format!("{from} depends on {to}, against the direction of the crates"))
+    (is_workspace_crate && !allowed)
+        .then(|| format!("{from} depends on {to}, which its rule does not allow"))
 }
 
 fn is_for_tests(from: &str, to: &str) -> bool {
-    FAKES.contains(&to)
-        || FOR_THEIR_FEATURES.contains(&to)
+    TEST_SUPPORT.contains(&to)
+        || FEATURE_ONLY.contains(&to)
         || ONLY_IN_TESTS.iter().any(|(tested, used)| *tested == from && used.contains(&to))
 }
 
@@ -464,17 +468,16 @@ fn tree(name: &str) -> Result<Vec<String>, String> {
     Ok(listing.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect())
 }
 
-fn reached(rule: &CrateRule, tree: &[String]) -> Vec<String> {
-    let banned = rule.must_not_reach.iter().filter(|name| tree.iter().any(|have| have == *name));
-    banned
-        .map(|name| format!("{} is built with {name}, which it must not know", rule.name))
-        .collect()
+fn banned_dependencies(rule: &CrateRule, tree: &[String]) -> Vec<String> {
+    let banned =
+        rule.must_not_reach.iter().filter(|name| tree.iter().any(|package| package == *name));
+    banned.map(|name| format!("{} must not depend on {name}, even indirectly", rule.name)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::nothing_in;
+    use crate::files::assert_no_failures;
 
     fn edge(from: &str, to: &str, only_in_tests: bool) -> Edge {
         Edge { from: from.to_owned(), to: to.to_owned(), only_in_tests }
@@ -482,49 +485,49 @@ mod tests {
 
     #[test]
     fn crates_depend_on_each_other_in_one_direction() {
-        nothing_in(&check().unwrap());
+        assert_no_failures(&check().unwrap());
     }
 
     #[test]
     fn an_edge_against_the_direction_is_refused() {
-        assert!(refuse(&edge("etched-mvcc", "etched-storage", false)).is_some());
-        assert!(refuse(&edge("etched-server", "etched", true)).is_some());
-        assert!(refuse(&edge("etched-storage", "etched-mvcc", false)).is_none());
+        assert!(check_edge(&edge("etched-mvcc", "etched-storage", false)).is_some());
+        assert!(check_edge(&edge("etched-server", "etched", true)).is_some());
+        assert!(check_edge(&edge("etched-storage", "etched-mvcc", false)).is_none());
     }
 
     #[test]
     fn the_fakes_are_for_tests_only() {
-        for fake in FAKES {
-            assert!(refuse(&edge("etched-wal", fake, false)).is_some());
-            assert!(refuse(&edge("etched-wal", fake, true)).is_none());
+        for support in TEST_SUPPORT {
+            assert!(check_edge(&edge("etched-wal", support, false)).is_some());
+            assert!(check_edge(&edge("etched-wal", support, true)).is_none());
         }
     }
 
     #[test]
     fn a_crate_with_a_fake_may_test_a_member_and_not_ship_it() {
-        assert!(refuse(&edge("etched-sim", "etched-member", false)).is_some());
-        assert!(refuse(&edge("etched-sim", "etched-member", true)).is_none());
+        assert!(check_edge(&edge("etched-sim", "etched-member", false)).is_some());
+        assert!(check_edge(&edge("etched-sim", "etched-member", true)).is_none());
     }
 
     #[test]
     fn raft_and_redb_stay_inside_their_crates() {
-        assert!(refuse(&edge("etched-server", "raft", false)).is_some());
-        assert!(refuse(&edge("etched-mvcc", "redb", true)).is_some());
-        assert!(refuse(&edge("etched-consensus", "raft", false)).is_none());
+        assert!(check_edge(&edge("etched-server", "raft", false)).is_some());
+        assert!(check_edge(&edge("etched-mvcc", "redb", true)).is_some());
+        assert!(check_edge(&edge("etched-consensus", "raft", false)).is_none());
     }
 
     #[test]
     fn a_crate_without_a_row_and_a_row_without_a_crate_are_named() {
         let mut names: Vec<&str> = RULES.iter().map(|rule| rule.name).collect();
-        assert!(without_rule(&names).is_empty());
+        assert!(unmatched_rules(&names).is_empty());
         names[0] = "etched-new";
-        assert_eq!(without_rule(&names).len(), 2);
+        assert_eq!(unmatched_rules(&names).len(), 2);
     }
 
     #[test]
     fn a_banned_package_deep_in_the_tree_is_found() {
         let tree = ["etched-mvcc", "bytes", "tokio"].map(str::to_owned);
         let rule = RULES.iter().find(|rule| rule.name == "etched-mvcc").unwrap();
-        assert_eq!(reached(rule, &tree).len(), 1);
+        assert_eq!(banned_dependencies(rule, &tree).len(), 1);
     }
 }

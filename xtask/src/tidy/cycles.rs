@@ -207,11 +207,11 @@ fn is_within(module: &str, parent: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{file, nothing_in, tracked_files};
+    use crate::files::{assert_no_failures, file, tracked_files};
 
     #[test]
     fn modules_import_each_other_in_one_direction() {
-        nothing_in(&check(&tracked_files().unwrap()));
+        assert_no_failures(&check(&tracked_files().unwrap()));
     }
 
     fn failures(files: &[(&str, &str)]) -> Vec<String> {
@@ -283,6 +283,6 @@ mod tests {
             ),
             ("steps.rs", "use crate::a::First;"),
         ];
-        nothing_in(&failures(&one_way));
+        assert_no_failures(&failures(&one_way));
     }
 }

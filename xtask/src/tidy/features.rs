@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{list_of, metadata, text_of};
+use super::{array_field, metadata, string_field};
 use crate::tools;
 
 /// These packages have so few dependencies that rebuilding them takes only seconds.
@@ -14,12 +14,18 @@ type Build = (String, String);
 
 pub(super) fn check() -> Result<Vec<String>, String> {
     let shared = builds(&["--workspace", "--features=xtask/codegen"])?;
-    let of_server = builds(&["--package=etched", "--no-default-features"])?;
+    let server_builds = builds(&["--package=etched", "--no-default-features"])?;
     let metadata = metadata(&["--no-deps"])?;
-    let names = list_of(&metadata, "packages").iter().map(|package| text_of(package, "name"));
+    let names =
+        array_field(&metadata, "packages").iter().map(|package| string_field(package, "name"));
     let mut failures = Vec::new();
     for name in names.filter(|name| !EXEMPT.contains(name)) {
-        failures.extend(rebuilt(name, &builds(&["--package", name])?, &shared, &of_server));
+        failures.extend(rebuilt_dependencies(
+            name,
+            &builds(&["--package", name])?,
+            &shared,
+            &server_builds,
+        ));
     }
     Ok(failures)
 }
@@ -34,35 +40,35 @@ fn builds(selection: &[&str]) -> Result<BTreeSet<Build>, String> {
     Ok(tools::output("cargo", &arguments)?.lines().filter_map(build).collect())
 }
 
-fn rebuilt(
+fn rebuilt_dependencies(
     name: &str,
-    own: &BTreeSet<Build>,
+    crate_builds: &BTreeSet<Build>,
     shared: &BTreeSet<Build>,
-    of_server: &BTreeSet<Build>,
+    server_builds: &BTreeSet<Build>,
 ) -> Vec<String> {
-    let counts = |(package, _): &&Build| {
+    let is_server_dependency = |(package, _): &&Build| {
         let is_the_crate = package.split(' ').next() == Some(name);
-        !is_the_crate && of_server.iter().any(|(other, _)| other == package)
+        !is_the_crate && server_builds.iter().any(|(other, _)| other == package)
     };
     let describe = |(package, features): &Build| {
-        let usual = shared.iter().filter(|(other, _)| other == package);
-        let usual: Vec<_> = usual.map(|(_, features)| features).collect();
+        let workspace_features = shared.iter().filter(|(other, _)| other == package);
+        let workspace_features: Vec<_> = workspace_features.map(|(_, features)| features).collect();
         format!(
-            "the tests of {name} build {package} with the features {features:?}, and the workspace with {usual:?}: \
-             add the missing ones to crates/test-features/Cargo.toml, or for a crate of ours to the dev-dependencies"
+            "the tests of {name} build {package} with the features {features:?}, but the workspace uses {workspace_features:?}: \
+             add the missing features to crates/test-features/Cargo.toml, or to the dev-dependencies if it is a workspace crate"
         )
     };
-    own.difference(shared).filter(counts).map(describe).collect()
+    crate_builds.difference(shared).filter(is_server_dependency).map(describe).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::nothing_in;
+    use crate::files::assert_no_failures;
 
     #[test]
     fn the_tests_of_all_crates_share_one_build_of_the_servers_libraries() {
-        nothing_in(&check().unwrap());
+        assert_no_failures(&check().unwrap());
     }
 
     #[test]
@@ -71,9 +77,9 @@ mod tests {
             builds.iter().map(|(name, features)| (name.to_string(), features.to_string())).collect()
         };
         let shared = set(&[("own v1", "testing"), ("tokio v1", "fs,net"), ("age v1", "armor")]);
-        let of_server = set(&[("own v1", "testing"), ("tokio v1", "fs,net")]);
-        let own = set(&[("own v1", ""), ("tokio v1", "net"), ("age v1", "")]);
-        let found = rebuilt("own", &own, &shared, &of_server);
+        let server_builds = set(&[("own v1", "testing"), ("tokio v1", "fs,net")]);
+        let crate_builds = set(&[("own v1", ""), ("tokio v1", "net"), ("age v1", "")]);
+        let found = rebuilt_dependencies("own", &crate_builds, &shared, &server_builds);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].contains("tokio v1"));
     }

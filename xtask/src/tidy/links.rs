@@ -16,8 +16,9 @@ pub(super) fn check(files: &[TextFile], paths: &[String]) -> Vec<String> {
 /// Reports missing manual pages and headings that a message, an alert or a comment refers to. `released_links.txt`
 /// lists the links in released binaries and alerts.
 fn dead_mentions(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<String> {
-    let places = ["crates/", "packaging/", "xtask/src/tidy/released_links.txt"];
-    if !places.iter().any(|place| file.path.starts_with(place)) || !file.text.contains("docs/") {
+    let prefixes = ["crates/", "packaging/", "xtask/src/tidy/released_links.txt"];
+    if !prefixes.iter().any(|prefix| file.path.starts_with(prefix)) || !file.text.contains("docs/")
+    {
         return Vec::new();
     }
     let words = file.text.split(|c: char| !c.is_ascii_alphanumeric() && !"/._#-".contains(c));
@@ -26,7 +27,7 @@ fn dead_mentions(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<S
         let (path, heading) = link.split_once('#').unwrap_or((link, ""));
         !has_target(path, heading, files, paths)
     });
-    dead.map(|link| format!("{}: names {link}, which is not there", file.path)).collect()
+    dead.map(|link| format!("{}: mentions {link}, which does not exist", file.path)).collect()
 }
 
 fn has_target(path: &str, heading: &str, files: &[TextFile], paths: &[String]) -> bool {
@@ -44,7 +45,7 @@ fn dead_links(file: &TextFile, files: &[TextFile], paths: &[String]) -> Vec<Stri
         let target = if path.is_empty() { file.path.clone() } else { join(directory, path) };
         !has_target(&target, heading, files, paths)
     });
-    dead.map(|link| format!("{}: links to {link}, which is not there", file.path)).collect()
+    dead.map(|link| format!("{}: links to {link}, which does not exist", file.path)).collect()
 }
 
 /// Returns a document's explicit anchors, and the anchors that GitHub generates for its headings.
@@ -57,8 +58,9 @@ fn anchors(text: &str) -> HashSet<String> {
         if in_code || title.len() == line.len() || !title.starts_with(' ') {
             continue;
         }
-        let kept = title.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-        let name: String = kept.map(|c| if c == ' ' { '-' } else { c }).collect();
+        let anchor_chars =
+            title.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+        let name: String = anchor_chars.map(|c| if c == ' ' { '-' } else { c }).collect();
         found.insert(name.to_lowercase());
     }
     let explicit = text.split("<a id=\"").skip(1).filter_map(|rest| rest.split('"').next());
@@ -73,7 +75,7 @@ fn dead_paths(file: &TextFile, paths: &[String]) -> Vec<String> {
     quoted
         .filter(|path| roots.iter().any(|root| path.starts_with(root)))
         .filter(|path| !path.contains(['*', ' ', '<', '\n']) && !exists(path, paths))
-        .map(|path| format!("{}: names {path}, which is not there", file.path))
+        .map(|path| format!("{}: mentions {path}, which does not exist", file.path))
         .collect()
 }
 
@@ -100,11 +102,11 @@ fn join(directory: &str, link: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{file, nothing_in, tracked_files, tracked_paths};
+    use crate::files::{assert_no_failures, file, tracked_files, tracked_paths};
 
     #[test]
     fn committed_documents_have_no_dead_link() {
-        nothing_in(&check(&tracked_files().unwrap(), &tracked_paths().unwrap()));
+        assert_no_failures(&check(&tracked_files().unwrap(), &tracked_paths().unwrap()));
     }
 
     #[test]
@@ -122,7 +124,7 @@ mod tests {
         let files = [file("docs/A.md", text)];
         assert_eq!(
             dead_links(&files[0], &files, &paths_of(&files)),
-            ["docs/A.md: links to #three, which is not there"]
+            ["docs/A.md: links to #three, which does not exist"]
         );
     }
 
@@ -132,7 +134,7 @@ mod tests {
         let paths = ["crates/b/src/lib.rs".to_owned()];
         assert_eq!(
             dead_paths(&file("docs/A.md", text), &paths),
-            ["docs/A.md: names crates/c, which is not there"]
+            ["docs/A.md: mentions crates/c, which does not exist"]
         );
     }
 
@@ -142,7 +144,7 @@ mod tests {
         let files = [file("docs/A.md", "# One\n<a id=\"two\"></a>"), alerts];
         assert_eq!(
             check(&files, &paths_of(&files)),
-            ["packaging/a.yaml: names docs/A.md#three, which is not there"]
+            ["packaging/a.yaml: mentions docs/A.md#three, which does not exist"]
         );
     }
 

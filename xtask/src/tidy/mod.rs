@@ -59,11 +59,11 @@ fn metadata(arguments: &[&str]) -> Result<serde_json::Value, String> {
 }
 
 /// Returns a string field, or an empty string if it is missing.
-fn text_of<'a>(value: &'a serde_json::Value, field: &str) -> &'a str {
+fn string_field<'a>(value: &'a serde_json::Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_default()
 }
 
 /// Returns the elements of an array field.
-fn list_of<'a>(value: &'a serde_json::Value, field: &str) -> &'a [serde_json::Value] {
+fn array_field<'a>(value: &'a serde_json::Value, field: &str) -> &'a [serde_json::Value] {
     value[field].as_array().map_or(&[], Vec::as_slice)
 }

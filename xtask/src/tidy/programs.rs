@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::{list_of, metadata, text_of};
+use super::{array_field, metadata, string_field};
 
 const PACKAGE: &str = "etched";
 
@@ -12,15 +12,15 @@ pub(super) fn check() -> Result<Vec<String>, String> {
 }
 
 fn in_other_packages(metadata: &Value) -> Vec<String> {
-    let is_program = |target: &&Value| list_of(target, "kind").iter().any(|kind| kind == "bin");
+    let is_binary = |target: &&Value| array_field(target, "kind").iter().any(|kind| kind == "bin");
     let mut found = Vec::new();
-    for package in list_of(metadata, "packages") {
-        let name = text_of(package, "name");
-        for program in list_of(package, "targets").iter().filter(is_program) {
+    for package in array_field(metadata, "packages") {
+        let name = string_field(package, "name");
+        for binary in array_field(package, "targets").iter().filter(is_binary) {
             if name != PACKAGE {
-                let program = text_of(program, "name");
+                let binary = string_field(binary, "name");
                 found.push(format!(
-                    "package {name} has the program {program}: `cargo install --git` then fails; make it an example"
+                    "package {name} has the binary {binary}, which breaks `cargo install --git`: make it an example"
                 ));
             }
         }
@@ -33,11 +33,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::files::nothing_in;
+    use crate::files::assert_no_failures;
 
     #[test]
     fn only_one_package_has_programs() {
-        nothing_in(&check().expect("cargo knows the workspace"));
+        assert_no_failures(&check().expect("cargo metadata succeeds"));
     }
 
     #[test]
@@ -48,6 +48,6 @@ mod tests {
             [package("etched", "bin"), package("xtask", "example"), package("sim", "bin")];
         let found = in_other_packages(&json!({"packages": packages}));
         assert_eq!(found.len(), 1);
-        assert!(found[0].starts_with("package sim has the program tool"), "{found:?}");
+        assert!(found[0].starts_with("package sim has the binary tool"), "{found:?}");
     }
 }

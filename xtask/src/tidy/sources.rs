@@ -17,10 +17,13 @@ pub(super) fn check(files: &[TextFile]) -> Vec<String> {
 
 /// Reports files with more than `max` lines, excluding tests and generated files.
 pub(super) fn long_files(files: &[TextFile], max: usize) -> Vec<String> {
-    let own = files.iter().filter(|file| file.is_rust() && !file.is_test());
-    own.map(|file| (file, lines_before_tests(&file.text)))
+    let sources = files.iter().filter(|file| file.is_rust() && !file.is_test());
+    sources
+        .map(|file| (file, lines_before_tests(&file.text)))
         .filter(|(_, lines)| *lines > max)
-        .map(|(file, lines)| format!("{}: {lines} lines without tests, over {max}", file.path))
+        .map(|(file, lines)| {
+            format!("{}: {lines} lines excluding tests, more than the limit of {max}", file.path)
+        })
         .collect()
 }
 
@@ -32,9 +35,10 @@ fn lines_before_tests(text: &str) -> usize {
 
 /// Reports files without a module comment, which tells a newcomer what the file is for.
 fn without_doc(files: &[TextFile]) -> Vec<String> {
-    let own = files.iter().filter(|file| file.is_rust() && !file.is_test());
-    own.filter(|file| !file.text.starts_with("//! "))
-        .map(|file| format!("{}: does not begin with a module doc", file.path))
+    let sources = files.iter().filter(|file| file.is_rust() && !file.is_test());
+    sources
+        .filter(|file| !file.text.starts_with("//! "))
+        .map(|file| format!("{}: missing module comment", file.path))
         .collect()
 }
 
@@ -48,7 +52,7 @@ fn dead_files(files: &[TextFile]) -> Vec<String> {
                     .any(|other| parents.contains(&other.path) && declares(&other.text, &module))
             })
     });
-    dead.map(|file| format!("{}: no module declares it", file.path)).collect()
+    dead.map(|file| format!("{}: no `mod` declaration refers to this file", file.path)).collect()
 }
 
 /// Returns a file's module name and the files that could declare it, or `None` for a crate root.
@@ -64,9 +68,9 @@ fn parents(path: &str) -> Option<(String, Vec<String>)> {
 }
 
 fn declares(text: &str, module: &str) -> bool {
-    let wanted = format!("mod {module};");
+    let declaration = format!("mod {module};");
     text.lines().any(|line| {
-        line.trim().strip_suffix(&wanted).is_some_and(|before| {
+        line.trim().strip_suffix(&declaration).is_some_and(|before| {
             before.is_empty() || before.ends_with("pub ") || before.ends_with(") ")
         })
     })
@@ -75,11 +79,11 @@ fn declares(text: &str, module: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{file, nothing_in, tracked_files};
+    use crate::files::{assert_no_failures, file, tracked_files};
 
     #[test]
     fn sources_are_short_documented_and_alive() {
-        nothing_in(&check(&tracked_files().unwrap()));
+        assert_no_failures(&check(&tracked_files().unwrap()));
     }
 
     #[test]

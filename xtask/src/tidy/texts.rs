@@ -23,7 +23,7 @@ const REGISTRIES: [&str; 5] = [
 ];
 
 /// Markers of deferred work, which belongs in the issue tracker.
-const PUT_OFF: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
+const WORK_MARKERS: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
 
 /// Placeholder macros, debugging leftovers, and the attribute that hides a failing test.
 const MACROS: [&str; 4] = [
@@ -46,24 +46,25 @@ fn banned_words(file: &TextFile) -> Vec<String> {
     }
     let lines = file.text.lines().enumerate();
     lines
-        .filter_map(|(at, line)| {
+        .filter_map(|(index, line)| {
             let word = banned_word(line, file.is_rust())?;
-            Some(format!("{}:{}: {word}", file.path, at + 1))
+            Some(format!("{}:{}: banned text {word}", file.path, index + 1))
         })
         .collect()
 }
 
 fn banned_word(line: &str, is_rust: bool) -> Option<&'static str> {
-    let place = DIRECTORIES.iter().chain(&REGISTRIES).find(|place| starts_a_word(line, place));
-    let put_off = PUT_OFF.iter().find(|word| is_a_word(line, word));
-    let pretends = MACROS.iter().find(|name| is_rust && starts_a_word(line, name));
-    place.or(put_off).or(pretends).copied()
+    let location =
+        DIRECTORIES.iter().chain(&REGISTRIES).find(|location| starts_a_word(line, location));
+    let marker = WORK_MARKERS.iter().find(|word| is_a_word(line, word));
+    let banned_macro = MACROS.iter().find(|name| is_rust && starts_a_word(line, name));
+    location.or(marker).or(banned_macro).copied()
 }
 
 /// Whether `part` occurs in the line, other than as the continuation of a longer word or path.
 fn starts_a_word(line: &str, part: &str) -> bool {
-    line.match_indices(part).any(|(at, _)| {
-        let before = line[..at].chars().next_back();
+    line.match_indices(part).any(|(index, _)| {
+        let before = line[..index].chars().next_back();
         !before.is_some_and(|before| before.is_alphanumeric() || "_-.}".contains(before))
     })
 }
@@ -72,9 +73,9 @@ fn starts_a_word(line: &str, part: &str) -> bool {
 /// has a function with such a name.
 fn is_a_word(line: &str, word: &str) -> bool {
     let part = |c: char| c.is_alphanumeric() || c == '_';
-    line.match_indices(word).any(|(at, _)| {
-        let before = line[..at].chars().next_back();
-        let after = line[at + word.len()..].chars().next();
+    line.match_indices(word).any(|(index, _)| {
+        let before = line[..index].chars().next_back();
+        let after = line[index + word.len()..].chars().next();
         !before.is_some_and(|c| part(c) || c == '.') && !after.is_some_and(part)
     })
 }
@@ -84,21 +85,23 @@ fn is_a_word(line: &str, word: &str) -> bool {
 fn crates_missing_in_code_map(files: &[TextFile]) -> Vec<String> {
     let map = files.iter().find(|file| file.path == "docs/ARCHITECTURE.md");
     let Some(map) = map else { return vec!["docs/ARCHITECTURE.md is missing".to_owned()] };
-    let ours = files.iter().filter(|file| !file.text.lines().any(|line| line == "[workspace]"));
-    ours.filter_map(|file| file.path.strip_suffix("/Cargo.toml"))
+    let workspace_files =
+        files.iter().filter(|file| !file.text.lines().any(|line| line == "[workspace]"));
+    workspace_files
+        .filter_map(|file| file.path.strip_suffix("/Cargo.toml"))
         .filter(|directory| !map.text.contains(&format!("`{directory}`")))
-        .map(|directory| format!("docs/ARCHITECTURE.md does not name `{directory}`"))
+        .map(|directory| format!("docs/ARCHITECTURE.md does not list `{directory}`"))
         .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{file, nothing_in, tracked_files};
+    use crate::files::{assert_no_failures, file, tracked_files};
 
     #[test]
     fn committed_texts_hold_no_banned_word() {
-        nothing_in(&check(&tracked_files().unwrap()));
+        assert_no_failures(&check(&tracked_files().unwrap()));
     }
 
     #[test]
@@ -118,7 +121,7 @@ mod tests {
 
     #[test]
     fn put_off_work_is_found_as_a_word_only() {
-        let word = PUT_OFF[0];
+        let word = WORK_MARKERS[0];
         assert!(banned_word(&format!("// {word}: later"), false).is_some());
         assert!(banned_word(&format!("context.{word}()"), false).is_none());
         assert!(banned_word(&format!("{word}S"), false).is_none());
@@ -134,9 +137,13 @@ mod tests {
     #[test]
     fn a_crate_that_the_code_map_does_not_name_is_found() {
         let map = file("docs/ARCHITECTURE.md", "| `crates/known` |");
-        let alone = file("compat-tests/client/Cargo.toml", "[package]\n\n[workspace]\n");
-        let files =
-            [map, file("crates/known/Cargo.toml", ""), file("crates/new/Cargo.toml", ""), alone];
+        let standalone = file("compat-tests/client/Cargo.toml", "[package]\n\n[workspace]\n");
+        let files = [
+            map,
+            file("crates/known/Cargo.toml", ""),
+            file("crates/new/Cargo.toml", ""),
+            standalone,
+        ];
         assert_eq!(crates_missing_in_code_map(&files).len(), 1);
     }
 }

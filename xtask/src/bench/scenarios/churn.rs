@@ -3,8 +3,8 @@
 
 use super::super::load::Sample;
 use super::super::server::bytes_on_disk;
+use super::super::target::Bound::AtMostWhenFull;
 use super::super::target::Target;
-use super::super::target::Want::AtMostWhenFull;
 use super::{Group, MEBIBYTE, Run, Scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -12,16 +12,16 @@ pub(super) const GROUP: Group = Group {
     many_clients: false,
     prepare: |run| {
         run.store.start()?;
-        run.load(&format!("fill -keys={}", run.scale.few_keys)).map(drop)
+        run.load(&format!("fill -keys={}", run.scale.small_store_keys)).map(drop)
     },
     scenarios: &[Scenario {
         name: "churn",
-        what: "all keys overwritten many times, compacted each time around",
+        description: "overwrite all keys repeatedly, and compact after each pass",
         rounds: 1,
         targets: TARGETS,
         run: |run| {
-            let keys = run.scale.few_keys;
-            let total = run.scale.few_keys * run.scale.overwrites;
+            let keys = run.scale.small_store_keys;
+            let total = run.scale.small_store_keys * run.scale.overwrites;
             churn(run, &format!("-keys={keys} -total={total}"))
         },
     }],
@@ -35,14 +35,14 @@ const TARGETS: &[Target] = &[
 fn churn(run: &mut Run, load: &str) -> Result<(), String> {
     let directory = run.store.data_dir();
     // etcd cannot finish five million Puts within the default deadline of ten minutes.
-    let words = format!("churn -deadline=2h {load} -data-dir={}", directory.display());
-    let report = run.load(&words)?;
+    let args = format!("churn -deadline=2h {load} -data-dir={}", directory.display());
+    let report = run.load(&args)?;
     run.add_part(report.part("puts")?, "");
-    let last = report.curve.last().ok_or("the load generator told no curve")?;
+    let last = report.curve.last().ok_or("the load report has no samples")?;
     run.add("memory at the end", "MiB", last.memory / MEBIBYTE);
     run.add("disk at the end", "MiB", last.disk / MEBIBYTE);
     run.add("file at the end", "MiB", bytes_on_disk(&directory.join("member/snap"))? / MEBIBYTE);
-    let growth = |of: fn(&Sample) -> f64| plateau(&report.curve, of);
+    let growth = |metric: fn(&Sample) -> f64| plateau(&report.curve, metric);
     run.add("memory, last quarter / second", "", growth(|sample| sample.memory));
     run.add("disk, last quarter / second", "", growth(|sample| sample.disk));
     Ok(())
@@ -50,13 +50,13 @@ fn churn(run: &mut Run, load: &str) -> Result<(), String> {
 
 /// Returns the ratio of the peak in the last quarter of a curve to the peak in the second quarter. The first quarter is
 /// skipped, because it allocates the space that is later reused.
-fn plateau(curve: &[Sample], of: fn(&Sample) -> f64) -> f64 {
+fn plateau(curve: &[Sample], metric: fn(&Sample) -> f64) -> f64 {
     let end = curve.last().map_or(0.0, |sample| sample.operations);
-    let highest = |from: f64, to: f64| {
+    let peak = |from: f64, to: f64| {
         let within = curve.iter().filter(|sample| (from..=to).contains(&(sample.operations / end)));
-        within.map(of).fold(f64::NAN, f64::max)
+        within.map(metric).fold(f64::NAN, f64::max)
     };
-    highest(0.75, 1.0) / highest(0.25, 0.5)
+    peak(0.75, 1.0) / peak(0.25, 0.5)
 }
 
 #[cfg(test)]

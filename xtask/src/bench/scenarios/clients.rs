@@ -8,35 +8,43 @@ use std::time::Duration;
 
 use super::super::load::{self, Part};
 use super::super::server::Memory;
+use super::super::target::Bound::{AtMost, NotBehind};
 use super::super::target::Target;
-use super::super::target::Want::{AtMost, NotBehind};
 use super::{Group, MEBIBYTE, Run, Scale, Scenario, scenario, target};
 
-pub(super) const ALONE: Group = Group {
+pub(super) const SINGLE_MEMBER: Group = Group {
     name: "clients-alone",
     many_clients: true,
     prepare: |run| prepare(run, 1),
     scenarios: &[
-        many("connections", "all connect at once, rest, and ask again", |run| {
-            all(run, connections)
+        single_round(
+            "connections",
+            "all clients connect at once, idle, and send another request",
+            |run| all(run, connections),
+        ),
+        single_round("mixed", "Gets, Puts and Txns, with one connection per client", |run| {
+            all(run, mixed)
         }),
-        many("mixed", "Gets, Puts and Txns, each client on its connection", |run| all(run, mixed)),
-        many("beside-ranges", "Gets while others read all keys", |run| all(run, beside)),
-        many("watchers", "watchers of a key each", |run| all(run, watchers)),
-        many("one-key", "watchers of one key", |run| all(run, one_key)),
-        many("filters", "watchers that want no puts, or no deletions", |run| all(run, filters)),
-        many("behind", "watchers from an old revision", |run| all(run, behind)),
-        many("slow-watcher", "watchers, of which some read nothing for a while", |run| {
-            all(run, slow)
+        single_round("beside-ranges", "Gets while other clients read all keys", |run| {
+            all(run, beside)
         }),
-        many("compactions", "compactions under watchers", |run| all(run, compactions)),
-        many("restart", "a restart under watchers", restart),
-        many("lock", "all want one lock", |run| all(run, lock)),
-        many("election", "all stand for one election", |run| all(run, election)),
-        many("logins", "all log in at once", |run| all(run, logins)),
-        many("permissions", "a role with many ranges", |run| all(run, permissions)),
-        many("leases", "leases that one client keeps alive", |run| {
-            afresh(run, 1)?;
+        single_round("watchers", "one watcher per key", |run| all(run, watchers)),
+        single_round("one-key", "watchers of one key", |run| all(run, one_key)),
+        single_round("filters", "watchers that filter out puts or deletions", |run| {
+            all(run, filters)
+        }),
+        single_round("behind", "watchers that start at an old revision", |run| all(run, behind)),
+        single_round("slow-watcher", "watchers, some of which pause reading", |run| all(run, slow)),
+        single_round("compactions", "compactions with active watchers", |run| {
+            all(run, compactions)
+        }),
+        single_round("restart", "a restart with active watchers", restart),
+        single_round("lock", "all clients compete for one lock", |run| all(run, lock)),
+        single_round("election", "all clients campaign in one election", |run| all(run, election)),
+        single_round("logins", "all clients log in at once", |run| all(run, logins)),
+        single_round("permissions", "a role with many ranges", |run| all(run, permissions)),
+        single_round("leases", "leases that one client keeps alive", |run| {
+            reset_cluster(run, 1)?;
             all(run, leases)
         }),
     ],
@@ -47,24 +55,48 @@ pub(super) const CLUSTER: Group = Group {
     many_clients: true,
     prepare: |run| prepare(run, 3),
     scenarios: &[
-        many("leader-mixed", "3 members: as alone", |run| leader(run, mixed)),
-        many("followers-mixed", "the same at the followers", |run| followers(run, mixed)),
-        many("leader-watchers", "3 members: as alone", |run| leader(run, watchers)),
-        many("followers-watchers", "the same at the followers", |run| followers(run, watchers)),
-        many("leader-behind", "3 members: as alone", |run| leader(run, behind)),
-        many("followers-behind", "the same at the followers", |run| followers(run, behind)),
-        many("leader-lock", "3 members: as alone", |run| leader(run, lock)),
-        many("followers-lock", "the same at the followers", |run| followers(run, lock)),
-        many("leader-election", "3 members: as alone", |run| leader(run, election)),
-        many("followers-election", "the same at the followers", |run| followers(run, election)),
-        many("leader-logins", "3 members: as alone", |run| leader(run, logins)),
-        many("followers-logins", "the same at the followers", |run| followers(run, logins)),
-        many("leader-leases", "3 members: as alone", |run| {
-            afresh(run, 3)?;
+        single_round("leader-mixed", "3 members, with the clients on the leader", |run| {
+            leader(run, mixed)
+        }),
+        single_round("followers-mixed", "3 members, with the clients on the followers", |run| {
+            followers(run, mixed)
+        }),
+        single_round("leader-watchers", "3 members, with the clients on the leader", |run| {
+            leader(run, watchers)
+        }),
+        single_round("followers-watchers", "3 members, with the clients on the followers", |run| {
+            followers(run, watchers)
+        }),
+        single_round("leader-behind", "3 members, with the clients on the leader", |run| {
+            leader(run, behind)
+        }),
+        single_round("followers-behind", "3 members, with the clients on the followers", |run| {
+            followers(run, behind)
+        }),
+        single_round("leader-lock", "3 members, with the clients on the leader", |run| {
+            leader(run, lock)
+        }),
+        single_round("followers-lock", "3 members, with the clients on the followers", |run| {
+            followers(run, lock)
+        }),
+        single_round("leader-election", "3 members, with the clients on the leader", |run| {
+            leader(run, election)
+        }),
+        single_round("followers-election", "3 members, with the clients on the followers", |run| {
+            followers(run, election)
+        }),
+        single_round("leader-logins", "3 members, with the clients on the leader", |run| {
+            leader(run, logins)
+        }),
+        single_round("followers-logins", "3 members, with the clients on the followers", |run| {
+            followers(run, logins)
+        }),
+        single_round("leader-leases", "3 members, with the clients on the leader", |run| {
+            reset_cluster(run, 3)?;
             leader(run, leases)
         }),
-        many("followers-leases", "the same at the followers", |run| {
-            afresh(run, 3)?;
+        single_round("followers-leases", "3 members, with the clients on the followers", |run| {
+            reset_cluster(run, 3)?;
             followers(run, leases)
         }),
     ],
@@ -80,27 +112,27 @@ const TARGETS: &[Target] = &[
 ];
 
 /// Defines a scenario that runs for only one round, because more rounds would take hours.
-const fn many(
+const fn single_round(
     name: &'static str,
-    what: &'static str,
+    description: &'static str,
     run: fn(&mut Run) -> Result<(), String>,
 ) -> Scenario {
-    Scenario { rounds: 1, ..scenario(name, what, TARGETS, run) }
+    Scenario { rounds: 1, ..scenario(name, description, TARGETS, run) }
 }
 
 fn prepare(run: &mut Run, members: usize) -> Result<(), String> {
     run.store.start_cluster(members)?;
-    run.load(&format!("fill -batch=100 -keys={}", run.scale.few_keys)).map(drop)
+    run.load(&format!("fill -batch=100 -keys={}", run.scale.small_store_keys)).map(drop)
 }
 
 /// Starts a new cluster for a lease scenario. These run last, because etcd takes minutes to expire so many leases,
 /// which would disturb the next load.
-fn afresh(run: &mut Run, members: usize) -> Result<(), String> {
-    run.store.start_anew(&[], members)
+fn reset_cluster(run: &mut Run, members: usize) -> Result<(), String> {
+    run.store.reset_and_start(&[], members)
 }
 
 /// Builds the load generator's command and flags for a given scale.
-type Words = fn(&Scale) -> String;
+type BuildArgs = fn(&Scale) -> String;
 
 fn connections(scale: &Scale) -> String {
     format!("connect -conns={}", scale.clients)
@@ -108,13 +140,13 @@ fn connections(scale: &Scale) -> String {
 
 fn mixed(scale: &Scale) -> String {
     let clients = scale.clients;
-    let keys = scale.few_keys;
+    let keys = scale.small_store_keys;
     format!("mixed -clients={clients} -conns={clients} -total={} -keys={keys}", 10 * clients)
 }
 
 fn beside(scale: &Scale) -> String {
     let clients = scale.clients;
-    let keys = scale.few_keys;
+    let keys = scale.small_store_keys;
     format!("beside -clients={} -conns=50 -total={} -keys={keys}", clients / 10, 10 * clients)
 }
 
@@ -172,20 +204,20 @@ fn leases(scale: &Scale) -> String {
     format!("hold -total={} -ttl={}", 10 * clients, 5 + clients / 700)
 }
 
-fn all(run: &mut Run, words: Words) -> Result<(), String> {
-    measured(run, words, "")
+fn all(run: &mut Run, args: BuildArgs) -> Result<(), String> {
+    measure(run, args, "")
 }
 
-fn leader(run: &mut Run, words: Words) -> Result<(), String> {
-    measured(run, words, "-members=leader")
+fn leader(run: &mut Run, args: BuildArgs) -> Result<(), String> {
+    measure(run, args, "-members=leader")
 }
 
-fn followers(run: &mut Run, words: Words) -> Result<(), String> {
-    measured(run, words, "-members=followers")
+fn followers(run: &mut Run, args: BuildArgs) -> Result<(), String> {
+    measure(run, args, "-members=followers")
 }
 
-fn measured(run: &mut Run, words: Words, members: &str) -> Result<(), String> {
-    let report = run.load(&format!("{} -losses {members}", words(&run.scale)))?;
+fn measure(run: &mut Run, args: BuildArgs, members: &str) -> Result<(), String> {
+    let report = run.load(&format!("{} -losses {members}", args(&run.scale)))?;
     for part in report.parts() {
         let several = report.parts().len() > 1;
         add(run, part, &if several { format!(" of {}", part.name) } else { String::new() });
@@ -193,15 +225,15 @@ fn measured(run: &mut Run, words: Words, members: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn add(run: &mut Run, part: &Part, of: &str) {
+fn add(run: &mut Run, part: &Part, suffix: &str) {
     if part.lost > 0.0 {
-        eprintln!("    {}: lost {}, {}", run.scenario, part.lost, part.why);
+        eprintln!("    {}: lost {}, {}", run.scenario, part.lost, part.first_error);
     }
-    run.add(format!("time{of}"), "s", part.seconds);
-    run.add(format!("longest wait{of}"), "ms", part.most_milliseconds);
-    run.add(format!("lost{of}"), "", part.lost);
-    run.add(format!("server CPU{of}"), "s", part.server_cpu_seconds);
-    run.add(format!("peak memory{of}"), "MiB", part.memory_peak / MEBIBYTE);
+    run.add(format!("time{suffix}"), "s", part.seconds);
+    run.add(format!("longest wait{suffix}"), "ms", part.max_milliseconds);
+    run.add(format!("lost{suffix}"), "", part.lost);
+    run.add(format!("server CPU{suffix}"), "s", part.server_cpu_seconds);
+    run.add(format!("peak memory{suffix}"), "MiB", part.memory_peak / MEBIBYTE);
 }
 
 /// The load generator stops the server, and this function restarts it. CPU time and memory are measured for the new
@@ -210,20 +242,20 @@ fn restart(run: &mut Run) -> Result<(), String> {
     let watchers = 4 * run.scale.clients;
     let server = run.store.server_mut()?;
     let pid = server.pids()[0];
-    let words = format!("restart -watchers={watchers} -conns=200 -losses -pid={pid}");
-    let words: Vec<String> = words.split(' ').map(str::to_owned).collect();
+    let args = format!("restart -watchers={watchers} -conns=200 -losses -pid={pid}");
+    let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
     let program = &run.programs.load;
     let endpoint = server.endpoint.clone();
     let report = std::thread::scope(|scope| {
-        let load = scope.spawn(|| load::run_at(program, &endpoint, &words));
+        let load = scope.spawn(|| load::run_at(program, &endpoint, &args));
         while !load.is_finished() {
-            if server.has_ended(0)? {
+            if server.has_exited(0)? {
                 server.start_member(0)?;
                 break;
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
-        load.join().map_err(|_| "the load panicked".to_owned())?
+        load.join().map_err(|_| "the load thread panicked".to_owned())?
     })?;
     let mut part = report.last()?.clone();
     part.server_cpu_seconds = server.cpu_seconds()?;
@@ -233,4 +265,4 @@ fn restart(run: &mut Run) -> Result<(), String> {
 }
 
 /// The interval for polling whether the server has exited.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);

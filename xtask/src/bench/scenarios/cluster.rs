@@ -4,8 +4,8 @@
 use std::time::Instant;
 
 use super::super::load::Report;
+use super::super::target::Bound::{AtMost, RatioAtLeast, RatioAtMost};
 use super::super::target::Target;
-use super::super::target::Want::{AtMost, RatioAtLeast, RatioAtMost};
 use super::{Group, Run, Scenario, scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -14,19 +14,24 @@ pub(super) const GROUP: Group = Group {
     prepare,
     scenarios: &[
         scenario("cluster-put-100", "3 members: Put, 100 clients on 10 connections", PUT, |run| {
-            let words = command(run, "put -clients=100 -conns=10");
-            run.load_at_both_rates(&words, run.scale.requests / 2).map(drop)
+            let args = command(run, "put -clients=100 -conns=10");
+            run.load_at_both_rates(&args, run.scale.requests / 2).map(drop)
         }),
-        scenario("cluster-put-1", "3 members: Put, 1 client, at the leader", PUT_ALONE, |run| {
-            let words = command(run, "put -clients=1 -conns=1");
-            run.load_at_both_rates(&words, run.scale.requests / 40).map(drop)
-        }),
+        scenario(
+            "cluster-put-1",
+            "3 members: Put, 1 client on the leader",
+            PUT_ONE_CLIENT,
+            |run| {
+                let args = command(run, "put -clients=1 -conns=1");
+                run.load_at_both_rates(&args, run.scale.requests / 40).map(drop)
+            },
+        ),
         scenario("cluster-get", "3 members: linearizable Get, 100 clients", GET, |run| {
             run.load_at_both_rates(&command(run, "get"), run.scale.requests / 2).map(drop)
         }),
         Scenario {
             name: "catch-up",
-            what: "3 members, many keys: one that was away returns, until it has all",
+            description: "3 members, many keys: time for a restarted member to catch up",
             // Run only one round, because this scenario leaves a large database behind.
             rounds: 1,
             targets: &[target("start to all keys", RatioAtMost(THIRD))],
@@ -37,16 +42,21 @@ pub(super) const GROUP: Group = Group {
             "3 members, the leader's disk stalls for 3 s under writes",
             STALL,
             |run| {
-                let report = stop_disk(run, "-for=3s")?;
+                let report = stall_disk(run, "-for=3s")?;
                 run.add("changes of the leader", "", report.value("changes of the leader")?);
                 Ok(())
             },
         ),
-        scenario("hang", "3 members, the leader's disk hangs for good under writes", HANG, |run| {
-            let report = stop_disk(run, "")?;
-            run.add("until another leads", "s", report.value("seconds to another leader")?);
-            Ok(())
-        }),
+        scenario(
+            "hang",
+            "3 members, the leader's disk hangs permanently under writes",
+            HANG,
+            |run| {
+                let report = stall_disk(run, "")?;
+                run.add("until another leads", "s", report.value("seconds to another leader")?);
+                Ok(())
+            },
+        ),
     ],
 };
 
@@ -59,7 +69,7 @@ const PUT: &[Target] = &[
     target("server CPU per op", RatioAtMost(THIRD)),
     target("p99", RatioAtMost(0.5)),
 ];
-const PUT_ALONE: &[Target] = &[target("server CPU per op", RatioAtMost(THIRD))];
+const PUT_ONE_CLIENT: &[Target] = &[target("server CPU per op", RatioAtMost(THIRD))];
 const GET: &[Target] = &[target("server CPU per op", RatioAtMost(0.5))];
 /// A disk stall must not trigger an election, because the leader can send heartbeats without disk access.
 const STALL: &[Target] = &[target("changes of the leader", AtMost(0.0))];
@@ -74,35 +84,38 @@ fn prepare(run: &mut Run) -> Result<(), String> {
     run.load(&command(run, "fill")).map(drop)
 }
 
-fn command(run: &Run, words: &str) -> String {
-    format!("{words} -keys={}", run.scale.few_keys)
+fn command(run: &Run, args: &str) -> String {
+    format!("{args} -keys={}", run.scale.small_store_keys)
 }
 
 /// Writes more transactions than etcd retains for slow followers by default, so that etcd sends a snapshot.
 fn catch_up(run: &mut Run) -> Result<(), String> {
     let keys = run.scale.moved_keys;
     let leader = run.load("leader")?.value("place")? as usize;
-    let away = (leader + 1) % MEMBERS;
+    let offline = (leader + 1) % MEMBERS;
     let server = run.store.server_mut()?;
-    server.kill_member(away)?;
+    server.kill_member(offline)?;
     let endpoints: Vec<String> = server.endpoint.split(',').map(str::to_owned).collect();
-    let of_leader = &endpoints[leader];
-    let of_away = &endpoints[away];
+    let leader_endpoint = &endpoints[leader];
+    let offline_endpoint = &endpoints[offline];
     let batch = (keys / TRANSACTIONS).max(1);
-    run.load_at(of_leader, &format!("fill -prefix=many -keys={keys} -batch={batch}"))?;
-    let began = Instant::now();
-    run.store.server_mut()?.start_member(away)?;
-    run.load_at(of_away, &format!("arrive -prefix=many -keys={keys} -clients=1 -conns=1"))?;
-    run.add("start to all keys", "s", began.elapsed().as_secs_f64());
+    run.load_at(leader_endpoint, &format!("fill -prefix=many -keys={keys} -batch={batch}"))?;
+    let started = Instant::now();
+    run.store.server_mut()?.start_member(offline)?;
+    run.load_at(
+        offline_endpoint,
+        &format!("arrive -prefix=many -keys={keys} -clients=1 -conns=1"),
+    )?;
+    run.add("start to all keys", "s", started.elapsed().as_secs_f64());
     Ok(())
 }
 
 /// Stalls the leader's disk under a load of 500 writes per second. This uses a new cluster, because intercepting each
 /// fsync adds overhead that must not affect other scenarios.
-fn stop_disk(run: &mut Run, how: &str) -> Result<Report, String> {
+fn stall_disk(run: &mut Run, flags: &str) -> Result<Report, String> {
     let stallable = [run.programs.load.display().to_string(), "stallable".to_owned()];
-    run.store.start_anew(&stallable, MEMBERS)?;
-    let report = run.load(&format!("stall -rate=500 -seconds={STALL_LIMIT} {how}"))?;
+    run.store.reset_and_start(&stallable, MEMBERS)?;
+    let report = run.load(&format!("stall -rate=500 -seconds={STALL_LIMIT} {flags}"))?;
     let value = |name| report.value(name);
     let acknowledged = value("acknowledged writes")?;
     let failed = value("failed writes")?;

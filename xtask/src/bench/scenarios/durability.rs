@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use super::super::strace::{Trace, judge};
-use super::super::target::Want::{AtMost, RatioAtMost};
+use super::super::strace::{Trace, check};
+use super::super::target::Bound::{AtMost, RatioAtMost};
 use super::{Group, Run, Scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -12,7 +12,7 @@ pub(super) const GROUP: Group = Group {
     prepare: |_| Ok(()),
     scenarios: &[Scenario {
         name: "durability",
-        what: "strace: a completed fdatasync of the log before each answer, 20 clients",
+        description: "strace: a WAL fdatasync completes before each response, 20 clients",
         rounds: 1,
         targets: &[
             target("answers without an fdatasync", AtMost(0.0)),
@@ -32,27 +32,27 @@ const SYSTEM_CALLS: &str =
 fn durability(run: &mut Run) -> Result<(), String> {
     let probe = Command::new("strace").arg("--version").output();
     if !probe.is_ok_and(|output| output.status.success()) {
-        return Err("strace is not there, which shows the system calls (Debian: strace)".to_owned());
+        return Err("this scenario requires strace: `apt-get install strace`".to_owned());
     }
     let file = run.store.directory().join("trace");
     let output = format!("--output={}", file.display());
     // Run strace as a grandchild, so that the spawned process is the server itself.
-    let words =
+    let args =
         ["strace", "--daemonize=grandchild", "-f", "-yy", "-s", "0", "-e", SYSTEM_CALLS, &output];
-    run.store.start_under(&words.map(str::to_owned))?;
+    run.store.start_wrapped(&args.map(str::to_owned))?;
     run.load(&format!("put -clients={CLIENTS} -conns={CLIENTS} -total={PUTS} -keys=1000"))?;
     let endpoint = run.store.server()?.endpoint.clone();
     run.store.stop()?;
     let text = std::fs::read(&file).map_err(|error| format!("{}: {error}", file.display()))?;
     let trace = Trace::parse(&String::from_utf8_lossy(&text));
-    let verdict = judge(&trace, &endpoint);
-    if verdict.responses < PUTS {
-        return Err(format!("the trace shows {} answers of {PUTS}", verdict.responses));
+    let report = check(&trace, &endpoint);
+    if report.responses < PUTS {
+        return Err(format!("the trace contains only {} of {PUTS} responses", report.responses));
     }
-    let responses = verdict.responses as f64;
+    let responses = report.responses as f64;
     run.add("answers", "", responses);
-    run.add("answers without an fdatasync", "", verdict.unsafe_responses as f64);
-    run.add("fdatasyncs of the log per op", "", verdict.log_syncs as f64 / responses);
-    run.add("all fdatasyncs and fsyncs per op", "", verdict.all_syncs as f64 / responses);
+    run.add("answers without an fdatasync", "", report.unsafe_responses as f64);
+    run.add("fdatasyncs of the log per op", "", report.log_syncs as f64 / responses);
+    run.add("all fdatasyncs and fsyncs per op", "", report.all_syncs as f64 / responses);
     Ok(())
 }

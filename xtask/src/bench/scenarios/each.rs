@@ -2,8 +2,8 @@
 
 use super::super::load::Part;
 use super::super::server::Memory;
+use super::super::target::Bound::AtMost;
 use super::super::target::Target;
-use super::super::target::Want::AtMost;
 use super::{Group, Run, Scenario, scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -11,21 +11,21 @@ pub(super) const GROUP: Group = Group {
     many_clients: false,
     prepare: |run| run.store.start(),
     scenarios: &[
-        each("each-watcher", "100,000 watchers, and as many Puts to their keys", |run| {
-            let words =
+        each("each-watcher", "100,000 watchers, with one Put per watched key", |run| {
+            let args =
                 |count| format!("watch -distinct -watchers={count} -total={count} -streams=200");
             // Use the memory before the writes, because later samples also include the written values.
-            costs(run, run.scale.keys / 10, words, |part| part.memory_before)
+            costs(run, run.scale.keys / 10, args, |part| part.memory_before)
         }),
         each("each-lease", "100,000 leases are granted, and kept alive for a while", |run| {
             // The TTL must be long enough for etcd to renew this many leases.
             let ttl = 3 + run.scale.keys / 80_000;
-            let words = |count| format!("hold -total={count} -ttl={ttl}");
-            costs(run, run.scale.keys / 10, words, |part| part.memory_peak)
+            let args = |count| format!("hold -total={count} -ttl={ttl}");
+            costs(run, run.scale.keys / 10, args, |part| part.memory_peak)
         }),
         each("each-connection", "10,000 connections are opened, and used twice", |run| {
-            let words = |count| format!("connect -conns={count}");
-            costs(run, run.scale.keys / 100, words, |part| part.memory_peak)
+            let args = |count| format!("connect -conns={count}");
+            costs(run, run.scale.keys / 100, args, |part| part.memory_peak)
         }),
     ],
 };
@@ -36,33 +36,33 @@ const TARGETS: &[Target] = &[target("growth of CPU", AtMost(1.5)), target("lost"
 
 const fn each(
     name: &'static str,
-    what: &'static str,
+    description: &'static str,
     run: fn(&mut Run) -> Result<(), String>,
 ) -> Scenario {
-    Scenario { rounds: 1, ..scenario(name, what, TARGETS, run) }
+    Scenario { rounds: 1, ..scenario(name, description, TARGETS, run) }
 }
 
 /// Runs a load with a tenth of `count`, and then with `count`, each on a new server.
 fn costs(
     run: &mut Run,
     count: u64,
-    words: impl Fn(u64) -> String,
+    args: impl Fn(u64) -> String,
     memory: fn(&Part) -> f64,
 ) -> Result<(), String> {
     let mut measure = |count: u64| {
-        run.store.start_anew(&[], 1)?;
+        run.store.reset_and_start(&[], 1)?;
         let server = run.store.server()?;
         let cpu = server.cpu_seconds()?;
-        let empty = server.memory(Memory::Now)?;
-        let part = run.load(&format!("{} -losses", words(count)))?.last()?.clone();
-        let each = [server.cpu_seconds()? - cpu, memory(&part) - empty];
-        Ok::<_, String>((each.map(|all| all / count as f64), part.lost))
+        let initial_memory = server.memory(Memory::Now)?;
+        let part = run.load(&format!("{} -losses", args(count)))?.last()?.clone();
+        let totals = [server.cpu_seconds()? - cpu, memory(&part) - initial_memory];
+        Ok::<_, String>((totals.map(|total| total / count as f64), part.lost))
     };
-    let ([cpu_of_few, _], _) = measure((count / 10).max(1))?;
+    let ([baseline_cpu, _], _) = measure((count / 10).max(1))?;
     let ([cpu, memory], lost) = measure(count.max(1))?;
     run.add("CPU of each", "us", cpu * 1e6);
     run.add("memory of each", "bytes", memory);
-    run.add("growth of CPU", "", cpu / cpu_of_few);
+    run.add("growth of CPU", "", cpu / baseline_cpu);
     run.add("lost", "", lost);
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! Measures leader failover as seen by eight clients connected to the followers. Each client writes in a loop, without
 //! retries.
 
+use super::super::target::Bound::AtMost;
 use super::super::target::Target;
-use super::super::target::Want::AtMost;
 use super::{Group, Run, scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -16,7 +16,7 @@ pub(super) const GROUP: Group = Group {
             TARGETS,
             |run| lose_leaders(run, 3, 1000),
         ),
-        scenario("failover-slow", "the same, election timeout 5 s", TARGETS, |run| {
+        scenario("failover-slow", "3 members, election timeout 5 s", TARGETS, |run| {
             lose_leaders(run, 3, 5000)
         }),
         scenario("failover-5", "5 members, election timeout 1 s", TARGETS, |run| {
@@ -38,13 +38,13 @@ const TARGETS: &[Target] = &[
 /// Measures three failovers: the leader is killed, frozen, and stopped with SIGTERM.
 fn lose_leaders(run: &mut Run, members: usize, election_ms: u32) -> Result<(), String> {
     let timeout = ["env".to_owned(), format!("ETCD_ELECTION_TIMEOUT={election_ms}")];
-    run.store.start_anew(&timeout, members)?;
-    for how in ["kill", "freeze", "stop"] {
+    run.store.reset_and_start(&timeout, members)?;
+    for fault in ["kill", "freeze", "stop"] {
         let leader = run.load("leader")?.value("place")? as usize;
-        let report = run.load(&format!("{how} -clients=8"))?;
-        run.add(format!("errors of a {how}"), "", report.value("errors")?);
-        run.add(format!("longest wait of a {how}"), "s", report.value("longest seconds")?);
-        if how == "freeze" {
+        let report = run.load(&format!("{fault} -clients=8"))?;
+        run.add(format!("errors of a {fault}"), "", report.value("errors")?);
+        run.add(format!("longest wait of a {fault}"), "s", report.value("longest seconds")?);
+        if fault == "freeze" {
             run.add("answers after the election", "s", report.value("seconds after the election")?);
         }
         let server = run.store.server_mut()?;

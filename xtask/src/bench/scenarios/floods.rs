@@ -1,8 +1,8 @@
 //! Measures a low-traffic client while another process floods the same member: a single member, or the leader or a
 //! follower of three. Each load starts a new cluster, so that earlier loads do not affect its peak memory.
 
+use super::super::target::Bound::{AtMost, RatioAtLeast, RatioAtMost};
 use super::super::target::Target;
-use super::super::target::Want::{AtMost, RatioAtLeast, RatioAtMost};
 use super::{Group, MEBIBYTE, Run, Scenario, scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -13,44 +13,65 @@ pub(super) const GROUP: Group = Group {
         run.store.start()
     },
     scenarios: &[
-        once("flood-small", "2,000 small Puts under way", QUIET, |run| wait(run, ALONE, "small")),
-        once("flood-large", "200 Puts of 256 KB", QUIET, |run| wait(run, ALONE, "large")),
-        once("flood-lists", "20 lists of 40 MB", QUIET, |run| wait(run, ALONE, "lists")),
-        once("flood-compares", "200 Txns whose compare reads 40 MB", COMPARES, |run| {
-            wait(run, ALONE, "compares")
+        single_round("flood-small", "2,000 small Puts in flight", QUIET, |run| {
+            latency(run, SINGLE_MEMBER, "small")
         }),
-        once("leader-flood-small", SAME, QUIET, |run| wait(run, LEADER, "small")),
-        once("leader-flood-large", SAME, QUIET, |run| wait(run, LEADER, "large")),
-        once("leader-flood-lists", SAME, QUIET, |run| wait(run, LEADER, "lists")),
-        once("leader-flood-compares", SAME, COMPARES, |run| wait(run, LEADER, "compares")),
-        once("follower-flood-small", SAME, QUIET, |run| wait(run, FOLLOWER, "small")),
-        once("follower-flood-large", SAME, QUIET, |run| wait(run, FOLLOWER, "large")),
-        once("follower-flood-lists", SAME, QUIET, |run| wait(run, FOLLOWER, "lists")),
-        once("follower-flood-compares", SAME, COMPARES, |run| wait(run, FOLLOWER, "compares")),
-        once(
+        single_round("flood-large", "200 Puts of 256 KB", QUIET, |run| {
+            latency(run, SINGLE_MEMBER, "large")
+        }),
+        single_round("flood-lists", "20 lists of 40 MB", QUIET, |run| {
+            latency(run, SINGLE_MEMBER, "lists")
+        }),
+        single_round("flood-compares", "200 Txns whose compare reads 40 MB", COMPARES, |run| {
+            latency(run, SINGLE_MEMBER, "compares")
+        }),
+        single_round("leader-flood-small", IN_CLUSTER, QUIET, |run| latency(run, LEADER, "small")),
+        single_round("leader-flood-large", IN_CLUSTER, QUIET, |run| latency(run, LEADER, "large")),
+        single_round("leader-flood-lists", IN_CLUSTER, QUIET, |run| latency(run, LEADER, "lists")),
+        single_round("leader-flood-compares", IN_CLUSTER, COMPARES, |run| {
+            latency(run, LEADER, "compares")
+        }),
+        single_round("follower-flood-small", IN_CLUSTER, QUIET, |run| {
+            latency(run, FOLLOWER, "small")
+        }),
+        single_round("follower-flood-large", IN_CLUSTER, QUIET, |run| {
+            latency(run, FOLLOWER, "large")
+        }),
+        single_round("follower-flood-lists", IN_CLUSTER, QUIET, |run| {
+            latency(run, FOLLOWER, "lists")
+        }),
+        single_round("follower-flood-compares", IN_CLUSTER, COMPARES, |run| {
+            latency(run, FOLLOWER, "compares")
+        }),
+        single_round(
             "floods-in-256",
             "3 members with 256 MiB: each flood, and 10,000 watchers",
             &[target("peak memory", AtMost(256.0)), target("lost", AtMost(0.0))],
             |run| memory(run, "256MiB"),
         ),
-        once(
+        single_round(
             "floods-in-2048",
-            "the same with 2 GiB",
+            "3 members with 2 GiB: each flood, and 10,000 watchers",
             &[target("peak memory", AtMost(2048.0)), target("lost", AtMost(0.0))],
             |run| memory(run, "2GiB"),
         ),
-        once("floods-together", "3 members: all floods for ten minutes", TOGETHER, together),
+        single_round(
+            "floods-together",
+            "3 members: all floods for ten minutes",
+            TOGETHER,
+            together,
+        ),
     ],
 };
 
-const SAME: &str = "3 members: as alone";
+const IN_CLUSTER: &str = "the same flood on one of 3 members";
 const KINDS: [&str; 4] = ["small", "large", "lists", "compares"];
 
 /// The cluster size, and the load generator flag that selects the member to flood.
-type Place = (usize, &'static str);
-const ALONE: Place = (1, "");
-const LEADER: Place = (3, "-members=leader");
-const FOLLOWER: Place = (3, "-members=followers");
+type FloodTarget = (usize, &'static str);
+const SINGLE_MEMBER: FloodTarget = (1, "");
+const LEADER: FloodTarget = (3, "-members=leader");
+const FOLLOWER: FloodTarget = (3, "-members=followers");
 
 const QUIET: &[Target] = &[target("quiet p99", RatioAtMost(0.1)), target("lost", AtMost(0.0))];
 const COMPARES: &[Target] = &[
@@ -64,13 +85,13 @@ const TOGETHER: &[Target] = &[
     target("lost", AtMost(0.0)),
 ];
 
-const fn once(
+const fn single_round(
     name: &'static str,
-    what: &'static str,
+    description: &'static str,
     targets: &'static [Target],
     run: fn(&mut Run) -> Result<(), String>,
 ) -> Scenario {
-    Scenario { rounds: 1, ..scenario(name, what, targets, run) }
+    Scenario { rounds: 1, ..scenario(name, description, targets, run) }
 }
 
 /// Returns the duration of one flood, which is long enough to measure the quiet client's p99 latency.
@@ -87,9 +108,9 @@ fn command(kind: &str, members: &str, seconds: u64, watchers: u64) -> String {
 }
 
 /// Measures the quiet client's latency during one flood.
-fn wait(run: &mut Run, (members, at): Place, kind: &str) -> Result<(), String> {
-    run.store.start_anew(&[], members)?;
-    let report = run.load(&command(kind, at, seconds(run), 0))?;
+fn latency(run: &mut Run, (members, member_flag): FloodTarget, kind: &str) -> Result<(), String> {
+    run.store.reset_and_start(&[], members)?;
+    let report = run.load(&command(kind, member_flag, seconds(run), 0))?;
     let quiet = report.part("quiet")?;
     let flood = report.part(kind)?;
     run.add("quiet p99 alone", "ms", report.part("alone")?.p99_milliseconds);
@@ -107,7 +128,7 @@ fn wait(run: &mut Run, (members, at): Place, kind: &str) -> Result<(), String> {
 fn memory(run: &mut Run, limit: &str) -> Result<(), String> {
     let wrapper = ["env".to_owned(), format!("GOMEMLIMIT={limit}")];
     for kind in KINDS {
-        run.store.start_anew(&wrapper, LEADER.0)?;
+        run.store.reset_and_start(&wrapper, LEADER.0)?;
         let report = run.load(&command(kind, LEADER.1, seconds(run), 10_000))?;
         let peak = report.value("peak bytes of a member")? / MEBIBYTE;
         run.add(format!("peak memory of {kind}"), "MiB", peak);
@@ -121,7 +142,7 @@ fn memory(run: &mut Run, limit: &str) -> Result<(), String> {
 }
 
 fn together(run: &mut Run) -> Result<(), String> {
-    run.store.start_anew(&[], LEADER.0)?;
+    run.store.reset_and_start(&[], LEADER.0)?;
     let report = run.load(&command("all", LEADER.1, run.scale.flood_seconds, 10_000))?;
     run.add("quiet p99", "ms", report.part("quiet")?.p99_milliseconds);
     run.add("lost", "", report.part("quiet")?.lost);

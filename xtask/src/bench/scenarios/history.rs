@@ -1,7 +1,7 @@
 //! Scenarios on a database with a long history: resuming watchers, compaction and defragmentation, each with concurrent
 //! puts.
 
-use super::super::target::Want::{AtMost, RatioAtMost};
+use super::super::target::Bound::{AtMost, RatioAtMost};
 use super::{Group, MEBIBYTE, Run, Scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -11,7 +11,7 @@ pub(super) const GROUP: Group = Group {
     scenarios: &[
         Scenario {
             name: "resume",
-            what: "100 watchers resume far back, beside 1,000 Puts/s",
+            description: "100 watchers resume from an old revision, during 1,000 Puts/s",
             rounds: u64::MAX,
             targets: &[
                 target("p99 during / before", AtMost(2.0)),
@@ -21,14 +21,14 @@ pub(super) const GROUP: Group = Group {
         },
         Scenario {
             name: "compact",
-            what: "compaction of all old versions beside 5,000 Puts/s",
+            description: "compaction of all old versions during 5,000 Puts/s",
             rounds: u64::MAX,
             targets: &[target("p99 during / before", AtMost(1.5))],
             run: compact,
         },
         Scenario {
             name: "defrag",
-            what: "defragmentation after it beside 5,000 Puts/s",
+            description: "defragmentation of the compacted database during 5,000 Puts/s",
             rounds: u64::MAX,
             targets: &[
                 target("until done", RatioAtMost(1.0)),
@@ -47,31 +47,31 @@ fn prepare(run: &mut Run) -> Result<(), String> {
 }
 
 /// Appends this store's key count to a load generator command.
-fn command(run: &Run, words: &str) -> String {
-    format!("{words} -keys={}", run.scale.few_keys)
+fn command(run: &Run, args: &str) -> String {
+    format!("{args} -keys={}", run.scale.small_store_keys)
 }
 
 fn resume(run: &mut Run) -> Result<(), String> {
     let behind = run.scale.behind;
     let seconds = run.scale.seconds;
-    let words = format!("resume -watchers=100 -history={behind} -rate=1000 -seconds={seconds}");
-    let report = run.load(&command(run, &words))?;
+    let args = format!("resume -watchers=100 -history={behind} -rate=1000 -seconds={seconds}");
+    let report = run.load(&command(run, &args))?;
     run.add_before_and_during(&report)?;
     run.add("until done", "s", report.value("seconds until all caught up")?);
     Ok(())
 }
 
 fn compact(run: &mut Run) -> Result<(), String> {
-    let words = format!("compact -rate=5000 -seconds={}", run.scale.seconds);
-    let report = run.load(&command(run, &words))?;
+    let args = format!("compact -rate=5000 -seconds={}", run.scale.seconds);
+    let report = run.load(&command(run, &args))?;
     run.add_before_and_during(&report)?;
     run.add("until done", "s", report.value("seconds to compact")?);
     Ok(())
 }
 
 fn defragment(run: &mut Run) -> Result<(), String> {
-    let words = format!("defrag -rate=5000 -seconds={}", run.scale.seconds);
-    let report = run.load(&command(run, &words))?;
+    let args = format!("defrag -rate=5000 -seconds={}", run.scale.seconds);
+    let report = run.load(&command(run, &args))?;
     run.add_before_and_during(&report)?;
     run.add("until done", "s", report.value("seconds to defragment")?);
     let after = report.value("file after, bytes")?;

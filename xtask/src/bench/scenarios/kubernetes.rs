@@ -5,7 +5,7 @@
 use std::process::Command;
 
 use super::super::load::Report;
-use super::super::target::Want::RatioAtMost;
+use super::super::target::Bound::RatioAtMost;
 use super::{Group, MEBIBYTE, Run, scenario, target};
 use crate::tools;
 
@@ -85,21 +85,21 @@ fn prepare(run: &mut Run) -> Result<(), String> {
 
 /// Creates the objects, and runs an unmeasured warm-up while the servers are still persisting them.
 fn prepare_with(run: &mut Run, flags: &str) -> Result<(), String> {
-    let mut make = Command::new(&run.programs.load);
-    make.arg("certificates").arg(run.store.directory());
-    tools::run(make)?;
+    let mut generate = Command::new(&run.programs.load);
+    generate.arg("certificates").arg(run.store.directory());
+    tools::run(generate)?;
     run.store.use_tls();
     run.store.start_cluster(MEMBERS)?;
-    offer(run, PACED_CLIENTS, 500, 1.0, flags).map(drop)
+    run_load(run, PACED_CLIENTS, 500, 1.0, flags).map(drop)
 }
 
 fn writes(run: &mut Run) -> Result<(), String> {
     for (rate, name, share) in RATES {
         let clients = if rate == 0 { FULL_RATE_CLIENTS } else { PACED_CLIENTS };
-        let report = offer(run, clients, rate, run.scale.kubernetes_seconds as f64 * share, "")?;
+        let report = run_load(run, clients, rate, run.scale.kubernetes_seconds as f64 * share, "")?;
         let part = report.last()?;
         let figures = [
-            ("CPU per write", "us", part.each(part.server_cpu_seconds)),
+            ("CPU per write", "us", part.micros_per_op(part.server_cpu_seconds)),
             ("p99", "ms", part.p99_milliseconds),
             ("p50", "ms", part.p50_milliseconds),
             ("p99 of events", "ms", report.value("p99 of events, ms")?),
@@ -113,13 +113,13 @@ fn writes(run: &mut Run) -> Result<(), String> {
             add_leader(run, &report, "")?;
         }
     }
-    let report = offer(run, QUEUED_CLIENTS, 0, run.scale.kubernetes_seconds as f64, "")?;
+    let report = run_load(run, QUEUED_CLIENTS, 0, run.scale.kubernetes_seconds as f64, "")?;
     let part = report.last()?;
     let suffix = format!(", {QUEUED_CLIENTS} clients");
     run.add(
         format!("CPU per write at full rate{suffix}"),
         "us",
-        part.each(part.server_cpu_seconds),
+        part.micros_per_op(part.server_cpu_seconds),
     );
     add_leader(run, &report, &suffix)
 }
@@ -127,10 +127,10 @@ fn writes(run: &mut Run) -> Result<(), String> {
 fn cached_reads(run: &mut Run) -> Result<(), String> {
     let seconds = run.scale.kubernetes_seconds as f64;
     for rate in [100, 500] {
-        let report = offer(run, PACED_CLIENTS, rate, seconds, " -watch-cache")?;
+        let report = run_load(run, PACED_CLIENTS, rate, seconds, " -watch-cache")?;
         let part = report.last()?;
         let figures = [
-            ("CPU per write", "us", part.each(part.server_cpu_seconds)),
+            ("CPU per write", "us", part.micros_per_op(part.server_cpu_seconds)),
             ("p50 of reads", "ms", report.value("p50 of reads, ms")?),
             ("p99 of reads", "ms", report.value("p99 of reads, ms")?),
             ("peak memory", "MiB", part.memory_peak / MEBIBYTE),
@@ -145,9 +145,9 @@ fn cached_reads(run: &mut Run) -> Result<(), String> {
 fn large_pods(run: &mut Run) -> Result<(), String> {
     let seconds = run.scale.kubernetes_seconds as f64;
     for rate in [100, 500] {
-        let report = offer(run, PACED_CLIENTS, rate, seconds, LARGE_PODS_FLAG)?;
+        let report = run_load(run, PACED_CLIENTS, rate, seconds, LARGE_PODS_FLAG)?;
         let part = report.last()?;
-        let cpu = part.each(part.server_cpu_seconds);
+        let cpu = part.micros_per_op(part.server_cpu_seconds);
         run.add(format!("CPU per write at {rate}/s"), "us", cpu);
         run.add(format!("p99 at {rate}/s"), "ms", part.p99_milliseconds);
         run.add(format!("peak memory at {rate}/s"), "MiB", part.memory_peak / MEBIBYTE);
@@ -162,7 +162,7 @@ fn add_leader(run: &mut Run, report: &Report, suffix: &str) -> Result<(), String
     run.add(
         format!("leader's CPU per write at full rate{suffix}"),
         "us",
-        part.each(report.value("CPU seconds of the leader")?),
+        part.micros_per_op(report.value("CPU seconds of the leader")?),
     );
     for thread in LEADER_THREADS {
         let seconds = match run.is_etcd {
@@ -172,7 +172,7 @@ fn add_leader(run: &mut Run, report: &Report, suffix: &str) -> Result<(), String
         run.add(
             format!("leader's {thread} thread / all of etcd{suffix}"),
             "us",
-            part.each(seconds),
+            part.micros_per_op(seconds),
         );
     }
     Ok(())
@@ -180,7 +180,13 @@ fn add_leader(run: &mut Run, report: &Report, suffix: &str) -> Result<(), String
 
 /// Runs the load at one rate. Each rate visits the objects in a different order, so that it does not benefit from
 /// caches warmed by the previous rate.
-fn offer(run: &Run, clients: u64, rate: u64, seconds: f64, flags: &str) -> Result<Report, String> {
+fn run_load(
+    run: &Run,
+    clients: u64,
+    rate: u64,
+    seconds: f64,
+    flags: &str,
+) -> Result<Report, String> {
     let connections = 3 * MEMBERS;
     let seed = rate as f64 * seconds;
     run.load(&format!(

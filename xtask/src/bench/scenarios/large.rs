@@ -1,8 +1,8 @@
 //! Scenarios on a database with many keys: resource usage, restart time and large range reads.
 
 use super::super::server::{Memory, bytes_on_disk, drop_page_cache};
+use super::super::target::Bound::{AtMost, AtMostWhenFull, RatioAtMost, RatioAtMostWhenFull};
 use super::super::target::Target;
-use super::super::target::Want::{AtMost, AtMostWhenFull, RatioAtMost, RatioAtMostWhenFull};
 use super::{Group, MEBIBYTE, Run, scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -12,7 +12,7 @@ pub(super) const GROUP: Group = Group {
     scenarios: &[
         scenario("keys", "many keys, 32 B / 256 B: memory, disk, restart", KEYS, keys),
         scenario("one-page", "a page of 500 with the count, linearizable, 4 clients", PAGE, page),
-        scenario("pages", "pages of 500 at one revision beside 1,000 Puts/s", PAGES, |run| {
+        scenario("pages", "pages of 500 at one revision during 1,000 Puts/s", PAGES, |run| {
             pages(run, 0)
         }),
         scenario("all", "all keys in one Range", ALL, all),
@@ -23,9 +23,12 @@ pub(super) const GROUP: Group = Group {
         }),
         scenario("count-only", "count of all keys", COUNT_ONLY, count_only),
         scenario("cold", "Txn comparing old values after a restart, cold cache", COLD, cold),
-        scenario("pages-created", "pages at one revision, as many keys made since", PAGES, |run| {
-            pages_created(run)
-        }),
+        scenario(
+            "pages-created",
+            "pages at one revision, after the number of keys has doubled",
+            PAGES,
+            pages_created,
+        ),
     ],
 };
 
@@ -54,10 +57,10 @@ const COUNT_ONLY: &[Target] = &[target("server CPU per op", RatioAtMostWhenFull(
 const COLD: &[Target] = &[target("p99", RatioAtMost(1.0))];
 
 /// The response size per key, in bytes: the key, the value, and their metadata and field tags.
-const RESPONSE_BYTES_A_KEY: f64 = 306.0;
+const RESPONSE_BYTES_PER_KEY: f64 = 306.0;
 /// The approximate number of pages that a scan reads. The scan reads only an evenly spaced sample of pages, because
 /// etcd takes long to serve each page.
-const PAGES_OF_A_WALK: u64 = 100;
+const PAGES_PER_SCAN: u64 = 100;
 const PAGE_KEYS: u64 = 500;
 /// Maximum number of keys that are loaded with individual puts. Larger databases exceed the default quota, and are
 /// filled with transactions to save time.
@@ -74,8 +77,8 @@ fn prepare(run: &mut Run) -> Result<(), String> {
 }
 
 /// Appends this store's key count to a load generator command.
-fn command(run: &Run, words: &str) -> String {
-    format!("{words} -keys={}", run.scale.keys)
+fn command(run: &Run, args: &str) -> String {
+    format!("{args} -keys={}", run.scale.keys)
 }
 
 fn keys(run: &mut Run) -> Result<(), String> {
@@ -86,17 +89,17 @@ fn keys(run: &mut Run) -> Result<(), String> {
     run.add("memory when loaded", "MiB", now / MEBIBYTE);
     run.add("peak memory", "MiB", peak / MEBIBYTE);
     run.add("on disk", "MiB", disk / MEBIBYTE);
-    run.holds_all(run.scale.keys)?;
+    run.check_key_count(run.scale.keys)?;
     run.store.stop()?;
     let names = ["SIGTERM, start to ready", "CPU of that start", "memory after SIGTERM and start"];
-    restarted(run, names)?;
+    measure_start(run, names)?;
     run.store.kill()?;
     let names =
         ["kill -9, start to ready", "CPU of the start after kill", "memory after kill and start"];
-    restarted(run, names)
+    measure_start(run, names)
 }
 
-fn restarted(run: &mut Run, [ready, cpu, memory]: [&str; 3]) -> Result<(), String> {
+fn measure_start(run: &mut Run, [ready, cpu, memory]: [&str; 3]) -> Result<(), String> {
     run.store.start()?;
     let server = run.store.server()?;
     let figures = [
@@ -107,10 +110,10 @@ fn restarted(run: &mut Run, [ready, cpu, memory]: [&str; 3]) -> Result<(), Strin
     for (name, unit, value) in figures {
         run.add(name, unit, value);
     }
-    run.holds_all(run.scale.keys)?;
+    run.check_key_count(run.scale.keys)?;
     // Write some more, so that the WAL is ahead of the database file at the `kill -9`.
-    let some = (run.scale.keys / 50).max(1);
-    run.load(&command(run, &format!("put -total={some}"))).map(drop)
+    let puts = (run.scale.keys / 50).max(1);
+    run.load(&command(run, &format!("put -total={puts}"))).map(drop)
 }
 
 fn page(run: &mut Run) -> Result<(), String> {
@@ -119,15 +122,15 @@ fn page(run: &mut Run) -> Result<(), String> {
 }
 
 fn count_only(run: &mut Run) -> Result<(), String> {
-    let words = format!("countonly -clients=1 -conns=1 -seconds={}", run.scale.seconds);
-    run.load_once(&command(run, &words)).map(drop)
+    let args = format!("countonly -clients=1 -conns=1 -seconds={}", run.scale.seconds);
+    run.load_once(&command(run, &args)).map(drop)
 }
 
 fn pages(run: &mut Run, revision: u64) -> Result<(), String> {
-    let every = (run.scale.keys / PAGE_KEYS / PAGES_OF_A_WALK).max(1);
+    let every = (run.scale.keys / PAGE_KEYS / PAGES_PER_SCAN).max(1);
     // The duration is a minimum; the scan always runs to completion.
-    let words = format!("pages -every={every} -rate=1000 -seconds=1 -revision={revision}");
-    run.load_once(&command(run, &words)).map(drop)
+    let args = format!("pages -every={every} -rate=1000 -seconds=1 -revision={revision}");
+    run.load_once(&command(run, &args)).map(drop)
 }
 
 /// Doubles the number of keys by appending new ones, then reads at the earlier revision.
@@ -140,34 +143,34 @@ fn pages_created(run: &mut Run) -> Result<(), String> {
 }
 
 /// Runs a read on a restarted server. Memory retained from an earlier full read would hide the growth.
-fn read_by_a_new_process(run: &mut Run, words: &str) -> Result<f64, String> {
+fn read_after_restart(run: &mut Run, args: &str) -> Result<f64, String> {
     run.store.stop()?;
     run.store.start()?;
-    let part = run.load_once(&command(run, words))?;
+    let part = run.load_once(&command(run, args))?;
     let growth = part.memory_peak - part.memory_before;
     run.add("memory growth", "MiB", growth / MEBIBYTE);
     Ok(growth)
 }
 
 fn response_bytes(run: &Run) -> f64 {
-    run.scale.keys as f64 * RESPONSE_BYTES_A_KEY
+    run.scale.keys as f64 * RESPONSE_BYTES_PER_KEY
 }
 
 fn all(run: &mut Run) -> Result<(), String> {
-    let growth = read_by_a_new_process(run, "all -clients=1 -conns=1 -total=3")?;
+    let growth = read_after_restart(run, "all -clients=1 -conns=1 -total=3")?;
     run.add("memory growth, in answers", "", growth / response_bytes(run));
     Ok(())
 }
 
 fn all_five(run: &mut Run) -> Result<(), String> {
-    let growth = read_by_a_new_process(run, "all -clients=5 -conns=5 -total=5")?;
-    let beyond = (growth - 64.0 * MEBIBYTE).max(0.0);
-    run.add("memory growth less 64 MiB, in answers", "", beyond / response_bytes(run));
+    let growth = read_after_restart(run, "all -clients=5 -conns=5 -total=5")?;
+    let excess = (growth - 64.0 * MEBIBYTE).max(0.0);
+    run.add("memory growth less 64 MiB, in answers", "", excess / response_bytes(run));
     Ok(())
 }
 
 fn stream(run: &mut Run) -> Result<(), String> {
-    read_by_a_new_process(run, "stream -clients=1 -conns=1 -total=3").map(drop)
+    read_after_restart(run, "stream -clients=1 -conns=1 -total=3").map(drop)
 }
 
 fn cold(run: &mut Run) -> Result<(), String> {

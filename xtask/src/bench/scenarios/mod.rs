@@ -30,7 +30,7 @@ mod upkeep;
 use super::load::{self, Part, Report};
 use super::rates::Rates;
 use super::store::{Programs, Store};
-use super::target::{Target, Want};
+use super::target::{Bound, Target};
 
 /// A single measurement.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ pub(super) struct Scenario {
     /// The scenario's name on the command line and in the JSON output.
     pub(super) name: &'static str,
     /// A one-line description for the results table.
-    pub(super) what: &'static str,
+    pub(super) description: &'static str,
     /// Maximum number of rounds, for scenarios that take minutes.
     pub(super) rounds: u64,
     pub(super) targets: &'static [Target],
@@ -92,7 +92,7 @@ pub(super) const GROUPS: [Group; 19] = [
     failover::GROUP,
     moving::GROUP,
     proxy::GROUP,
-    clients::ALONE,
+    clients::SINGLE_MEMBER,
     clients::CLUSTER,
     floods::GROUP,
     each::GROUP,
@@ -110,11 +110,11 @@ pub(super) fn has_many_clients(scenario: &str) -> bool {
 /// Defines a scenario that runs in every round.
 const fn scenario(
     name: &'static str,
-    what: &'static str,
+    description: &'static str,
     targets: &'static [Target],
     run: fn(&mut Run) -> Result<(), String>,
 ) -> Scenario {
-    Scenario { name, what, rounds: u64::MAX, targets, run }
+    Scenario { name, description, rounds: u64::MAX, targets, run }
 }
 
 /// The sizes and durations of the workloads.
@@ -128,7 +128,7 @@ pub(super) struct Scale {
     /// The number of keys that are transferred to another member.
     pub(super) moved_keys: u64,
     /// The number of keys in all other stores.
-    pub(super) few_keys: u64,
+    pub(super) small_store_keys: u64,
     /// The duration of a fixed-rate phase.
     pub(super) seconds: u64,
     /// The duration of a phase of the Kubernetes load, which must include compactions and a thousand writes.
@@ -156,7 +156,7 @@ impl Scale {
         requests: 150_000,
         keys: FULL_KEYS,
         moved_keys: FULL_KEYS,
-        few_keys: 100_000,
+        small_store_keys: 100_000,
         seconds: 6,
         kubernetes_seconds: 10,
         old_versions: 1_000_000,
@@ -184,7 +184,7 @@ impl Scale {
         requests: 10_000,
         keys: 10_000,
         moved_keys: 10_000,
-        few_keys: 10_000,
+        small_store_keys: 10_000,
         seconds: 1,
         kubernetes_seconds: 1,
         old_versions: 15_000,
@@ -220,16 +220,16 @@ impl Run<'_> {
         self.figures.push(Figure { name: name.into(), unit, value });
     }
 
-    /// Runs the load generator. `words` holds its command and flags.
-    fn load(&self, words: &str) -> Result<Report, String> {
-        let words: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
-        load::run(&self.programs.load, self.store.server()?, &words)
+    /// Runs the load generator. `args` holds its command and flags.
+    fn load(&self, args: &str) -> Result<Report, String> {
+        let args: Vec<String> = args.split_whitespace().map(str::to_owned).collect();
+        load::run(&self.programs.load, self.store.server()?, &args)
     }
 
     /// Runs the load generator against the given endpoints.
-    fn load_at(&self, endpoint: &str, words: &str) -> Result<Report, String> {
-        let words: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
-        load::run_at(&self.programs.load, endpoint, &words)
+    fn load_at(&self, endpoint: &str, args: &str) -> Result<Report, String> {
+        let args: Vec<String> = args.split_whitespace().map(str::to_owned).collect();
+        load::run_at(&self.programs.load, endpoint, &args)
     }
 
     /// Records the figures that every load reports, appending `suffix` to their names.
@@ -239,8 +239,8 @@ impl Run<'_> {
             ("p50", "ms", part.p50_milliseconds),
             ("p99", "ms", part.p99_milliseconds),
             ("p99.9", "ms", part.p999_milliseconds),
-            ("server CPU per op", "us", part.each(part.server_cpu_seconds)),
-            ("load CPU per op", "us", part.each(part.load_cpu_seconds)),
+            ("server CPU per op", "us", part.micros_per_op(part.server_cpu_seconds)),
+            ("load CPU per op", "us", part.micros_per_op(part.load_cpu_seconds)),
             ("peak memory", "MiB", part.memory_peak / MEBIBYTE),
         ];
         for (name, unit, value) in figures {
@@ -249,18 +249,18 @@ impl Run<'_> {
     }
 
     /// Runs one load, and records the figures of its last phase.
-    fn load_once(&mut self, words: &str) -> Result<Part, String> {
-        let part = self.load(words)?.last()?.clone();
+    fn load_once(&mut self, args: &str) -> Result<Part, String> {
+        let part = self.load(args)?.last()?.clone();
         self.add_part(&part, "");
         Ok(part)
     }
 
     /// Runs a load at saturation, then at the rate shared by both servers. Returns the result at saturation.
-    fn load_at_both_rates(&mut self, words: &str, total: u64) -> Result<Part, String> {
-        let fastest = self.load_once(&format!("{words} -total={total}"))?;
+    fn load_at_both_rates(&mut self, args: &str, total: u64) -> Result<Part, String> {
+        let fastest = self.load_once(&format!("{args} -total={total}"))?;
         let rate = self.rates.rate(self.scenario, self.is_etcd, fastest.per_second)?;
         let seconds = self.scale.seconds;
-        let report = self.load(&format!("{words} -rate={rate:.0} -seconds={seconds}"))?;
+        let report = self.load(&format!("{args} -rate={rate:.0} -seconds={seconds}"))?;
         self.add_part(report.last()?, AT_RATE);
         Ok(fastest)
     }
@@ -277,14 +277,14 @@ impl Run<'_> {
     }
 
     /// Fails unless the server holds exactly `keys` keys. A server with missing keys would look better than it is.
-    fn holds_all(&self, keys: u64) -> Result<(), String> {
+    fn check_key_count(&self, keys: u64) -> Result<(), String> {
         self.load(&format!("countonly -clients=1 -conns=1 -total=1 -keys={keys}")).map(drop)
     }
 }
 
 /// Shorthand for the tables of targets.
-const fn target(figure: &'static str, want: Want) -> Target {
-    Target { figure, want }
+const fn target(figure: &'static str, bound: Bound) -> Target {
+    Target { figure, bound }
 }
 
 #[cfg(test)]

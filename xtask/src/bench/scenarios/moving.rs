@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use super::super::ETCD;
 use super::super::server::{Memory, bytes_on_disk, memory};
 use super::super::store::Store;
-use super::super::target::Want::{AtMost, RatioAtMostWhenFull};
+use super::super::target::Bound::{AtMost, RatioAtMostWhenFull};
 use super::{Group, MEBIBYTE, Run, Scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -24,7 +24,7 @@ pub(super) const GROUP: Group = Group {
     prepare,
     scenarios: &[Scenario {
         name: "moving",
-        what: "many keys move from etcd to etched and back; snapshot and restore",
+        description: "migrate many keys from etcd to etched and back; save and restore a snapshot",
         // Run only one round, because this scenario takes minutes and leaves no data for another round.
         rounds: 1,
         targets: &[
@@ -39,7 +39,7 @@ pub(super) const GROUP: Group = Group {
 };
 
 /// The interval for polling a tool's memory. The kernel tracks the peak between polls.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Both servers start from a data directory written by etcd. A million keys occupy 2 GB in that directory.
 fn prepare(run: &mut Run) -> Result<(), String> {
@@ -55,11 +55,11 @@ fn prepare(run: &mut Run) -> Result<(), String> {
 
 fn moving(run: &mut Run) -> Result<(), String> {
     let data = run.store.data_dir();
-    let [saved, made] = ["saved", "made"].map(|name| run.store.directory().join(name));
+    let [snapshot, output] = ["saved", "made"].map(|name| run.store.directory().join(name));
     run.add("etcd's directory", "MiB", bytes_on_disk(&data)? / MEBIBYTE);
     if !run.is_etcd {
-        let look = own_tool(run, &["migrate", "--check"], &[("--data-dir", &data)]);
-        watched(run, look, "look")?;
+        let check = utility(run, &["migrate", "--check"], &[("--data-dir", &data)]);
+        measure_tool(run, check, "look")?;
     }
     run.store.raise_quota();
     run.store.start()?;
@@ -68,18 +68,19 @@ fn moving(run: &mut Run) -> Result<(), String> {
     let peak = server.memory(Memory::Peak)?;
     run.add("start to ready", "s", ready.as_secs_f64());
     run.add("peak memory of the start", "MiB", peak / MEBIBYTE);
-    run.holds_all(run.scale.keys)?;
-    save(run, &saved)?;
+    run.check_key_count(run.scale.keys)?;
+    save(run, &snapshot)?;
     run.store.stop()?;
     if !run.is_etcd {
-        let paths = [("--data-dir", &*data), ("--out-dir", &made)];
-        let back = own_tool(run, &["migrate", "--to", "etcd"], &paths);
-        watched(run, back, "way back")?;
-        std::fs::remove_dir_all(&made).map_err(|error| format!("{}: {error}", made.display()))?;
+        let paths = [("--data-dir", &*data), ("--out-dir", &output)];
+        let rollback = utility(run, &["migrate", "--to", "etcd"], &paths);
+        measure_tool(run, rollback, "way back")?;
+        std::fs::remove_dir_all(&output)
+            .map_err(|error| format!("{}: {error}", output.display()))?;
     }
-    let mut restore = own_tool(run, &["snapshot", "restore"], &[("--data-dir", &made)]);
-    restore.arg(&saved);
-    watched(run, restore, "restore")
+    let mut restore = utility(run, &["snapshot", "restore"], &[("--data-dir", &output)]);
+    restore.arg(&snapshot);
+    measure_tool(run, restore, "restore")
 }
 
 /// Saves a snapshot of either server with etcdctl.
@@ -87,20 +88,20 @@ fn save(run: &mut Run, to: &Path) -> Result<(), String> {
     let mut client = Command::new(run.programs.servers[ETCD].with_file_name("etcdctl"));
     client.arg(format!("--endpoints={}", run.store.server()?.endpoint));
     client.args(["--command-timeout=1h", "snapshot", "save"]).arg(to);
-    let (took, _) = finished(client, &run.store.directory().join("tool.log"))?;
-    run.add("save", "s", took.as_secs_f64());
+    let (elapsed, _) = run_to_completion(client, &run.store.directory().join("tool.log"))?;
+    run.add("save", "s", elapsed.as_secs_f64());
     let peak = run.store.server()?.memory(Memory::Peak)?;
     run.add("peak memory of the server after it", "MiB", peak / MEBIBYTE);
     Ok(())
 }
 
 /// Builds a command for the current server's utility: `etchedutl` or `etcdutl`.
-fn own_tool(run: &Run, words: &[&str], paths: &[(&str, &Path)]) -> Command {
+fn utility(run: &Run, args: &[&str], paths: &[(&str, &Path)]) -> Command {
     let tools = ["etchedutl", "etcdutl"];
     let server = usize::from(run.is_etcd);
     let name = tools[usize::from(run.is_etcd)];
     let mut tool = Command::new(run.programs.servers[server].with_file_name(name));
-    tool.args(words);
+    tool.args(args);
     for (flag, path) in paths {
         tool.arg(flag).arg(path);
     }
@@ -108,34 +109,38 @@ fn own_tool(run: &Run, words: &[&str], paths: &[(&str, &Path)]) -> Command {
 }
 
 /// Runs a tool, and records its duration and peak memory.
-fn watched(run: &mut Run, tool: Command, what: &str) -> Result<(), String> {
-    let (took, peak) = finished(tool, &run.store.directory().join("tool.log"))?;
-    run.add(what, "s", took.as_secs_f64());
-    run.add(format!("peak memory of the {what}"), "MiB", peak / MEBIBYTE);
+fn measure_tool(run: &mut Run, tool: Command, description: &str) -> Result<(), String> {
+    let (elapsed, peak) = run_to_completion(tool, &run.store.directory().join("tool.log"))?;
+    run.add(description, "s", elapsed.as_secs_f64());
+    run.add(format!("peak memory of the {description}"), "MiB", peak / MEBIBYTE);
     Ok(())
 }
 
-fn finished(mut tool: Command, log: &Path) -> Result<(Duration, f64), String> {
+fn run_to_completion(mut tool: Command, log: &Path) -> Result<(Duration, f64), String> {
     let line = format!("{tool:?}");
-    let said = |error: std::io::Error| format!("{line}: {error}");
-    let file = File::create(log).map_err(said)?;
-    let began = Instant::now();
-    let mut running =
-        tool.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn().map_err(said)?;
+    let with_command = |error: std::io::Error| format!("{line}: {error}");
+    let file = File::create(log).map_err(with_command)?;
+    let started = Instant::now();
+    let mut child = tool
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(file)
+        .spawn()
+        .map_err(with_command)?;
     let mut peak = 0.0;
     loop {
-        if let Some(status) = running.try_wait().map_err(said)? {
+        if let Some(status) = child.try_wait().map_err(with_command)? {
             let last = std::fs::read_to_string(log).unwrap_or_default();
             let last = last.lines().next_back().unwrap_or_default().to_owned();
-            let took = began.elapsed();
+            let elapsed = started.elapsed();
             return if status.success() {
-                Ok((took, peak))
+                Ok((elapsed, peak))
             } else {
                 Err(format!("{line}: {last}"))
             };
         }
         // A process that has just exited reports no memory.
-        peak = memory(running.id(), Memory::Peak).unwrap_or(peak);
-        std::thread::sleep(LOOK_EVERY);
+        peak = memory(child.id(), Memory::Peak).unwrap_or(peak);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -5,8 +5,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::super::load::Part;
+use super::super::target::Bound::RatioAtMost;
 use super::super::target::Target;
-use super::super::target::Want::RatioAtMost;
 use super::{Group, MEBIBYTE, Run, scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -20,7 +20,7 @@ pub(super) const GROUP: Group = Group {
             WATCH,
             watch,
         ),
-        scenario("proxy-put", "what the gRPC proxy adds to a Put of one client", PUT, put),
+        scenario("proxy-put", "latency that the gRPC proxy adds to a Put, 1 client", PUT, put),
     ],
 };
 
@@ -43,20 +43,20 @@ struct Proxy {
 
 impl Proxy {
     fn start(run: &Run) -> Result<Self, String> {
-        let said = |error: std::io::Error| error.to_string();
+        let to_message = |error: std::io::Error| error.to_string();
         let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        let address = free.map_err(said)?.to_string();
+        let address = free.map_err(to_message)?.to_string();
         let mut command = Command::new(&run.programs.servers[usize::from(run.is_etcd)]);
         command.args(["grpc-proxy", "start"]);
         command.arg(format!("--listen-addr={address}"));
         command.arg(format!("--advertise-client-url={address}"));
         command.arg(format!("--endpoints={}", run.store.server()?.endpoint));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let proxy = Self { process: command.spawn().map_err(said)?, address };
-        let began = Instant::now();
+        let proxy = Self { process: command.spawn().map_err(to_message)?, address };
+        let started = Instant::now();
         while TcpStream::connect(&proxy.address).is_err() {
-            if began.elapsed() > START_LIMIT {
-                return Err("the proxy does not listen".to_owned());
+            if started.elapsed() > START_LIMIT {
+                return Err("the proxy did not start listening".to_owned());
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -64,9 +64,9 @@ impl Proxy {
     }
 
     /// Runs a load through the proxy, and measures the proxy's CPU time and memory.
-    fn load(&self, run: &Run, words: &str) -> Result<Part, String> {
-        let words = format!("{words} -pid={}", self.process.id());
-        Ok(run.load_at(&self.address, &words)?.last()?.clone())
+    fn load(&self, run: &Run, args: &str) -> Result<Part, String> {
+        let args = format!("{args} -pid={}", self.process.id());
+        Ok(run.load_at(&self.address, &args)?.last()?.clone())
     }
 }
 
@@ -81,11 +81,11 @@ impl Drop for Proxy {
 fn watch(run: &mut Run) -> Result<(), String> {
     let proxy = Proxy::start(run)?;
     let seconds = run.scale.seconds;
-    let words = format!(
+    let args = format!(
         "watch -clients=1 -conns=10 -watchers=10000 -streams=100 -rate=10 -seconds={seconds}"
     );
-    let part = proxy.load(run, &words)?;
-    run.add("proxy CPU per event", "us", part.each(part.server_cpu_seconds));
+    let part = proxy.load(run, &args)?;
+    run.add("proxy CPU per event", "us", part.micros_per_op(part.server_cpu_seconds));
     run.add("proxy memory", "MiB", part.memory_peak / MEBIBYTE);
     run.add("p99", "ms", part.p99_milliseconds);
     Ok(())
@@ -93,18 +93,18 @@ fn watch(run: &mut Run) -> Result<(), String> {
 
 fn put(run: &mut Run) -> Result<(), String> {
     let proxy = Proxy::start(run)?;
-    let words = format!("put -clients=1 -conns=1 -total={}", run.scale.requests / 50);
+    let args = format!("put -clients=1 -conns=1 -total={}", run.scale.requests / 50);
     let mut direct = Vec::new();
-    let mut through = Vec::new();
+    let mut proxied = Vec::new();
     for _ in 0..TURNS {
-        direct.push(run.load(&words)?.last()?.p50_milliseconds);
-        through.push(proxy.load(run, &words)?.p50_milliseconds);
+        direct.push(run.load(&args)?.last()?.p50_milliseconds);
+        proxied.push(proxy.load(run, &args)?.p50_milliseconds);
     }
-    let [direct, through] = [direct, through].map(|mut times: Vec<f64>| {
+    let [direct, proxied] = [direct, proxied].map(|mut times: Vec<f64>| {
         times.sort_by(f64::total_cmp);
         times[TURNS / 2]
     });
-    run.add("added p50", "us", (through - direct) * 1000.0);
+    run.add("added p50", "us", (proxied - direct) * 1000.0);
     run.add("p50 without the proxy", "us", direct * 1000.0);
     Ok(())
 }

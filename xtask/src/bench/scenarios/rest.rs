@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::target::Want::RatioAtMost;
+use super::super::target::Bound::RatioAtMost;
 use super::{Group, Run, Scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -11,7 +11,7 @@ pub(super) const GROUP: Group = Group {
     prepare: |run| run.store.start_cluster(3),
     scenarios: &[Scenario {
         name: "rest",
-        what: "3 members without requests, and with ten Puts a second",
+        description: "3 members without requests, and with ten Puts a second",
         rounds: 1,
         targets: &[
             target("CPU when idle", RatioAtMost(0.15)),
@@ -24,14 +24,15 @@ pub(super) const GROUP: Group = Group {
 /// For etched, the write phase must exceed the five-minute checkpoint interval. A shorter phase is enough for etcd,
 /// which syncs its database ten times a second.
 fn rest(run: &mut Run) -> Result<(), String> {
-    let long = if run.is_etcd { 45 } else { 310 };
-    let (idle, writing) = if run.scale.is_full() { (30, long) } else { (5, 5) };
-    cost(run, "at 10/s", writing, |run| {
-        run.load(&format!("put -clients=3 -conns=3 -keys=1000 -rate=10 -seconds={writing}"))
+    let full_duration = if run.is_etcd { 45 } else { 310 };
+    let (idle_seconds, write_seconds) =
+        if run.scale.is_full() { (30, full_duration) } else { (5, 5) };
+    cost(run, "at 10/s", write_seconds, |run| {
+        run.load(&format!("put -clients=3 -conns=3 -keys=1000 -rate=10 -seconds={write_seconds}"))
             .map(drop)
     })?;
-    cost(run, "when idle", idle, |_| {
-        std::thread::sleep(Duration::from_secs(idle));
+    cost(run, "when idle", idle_seconds, |_| {
+        std::thread::sleep(Duration::from_secs(idle_seconds));
         Ok(())
     })
 }

@@ -1,8 +1,8 @@
 //! Single-key requests on a small store: puts, reads, transactions, leases and watch events.
 
 use super::super::server::bytes_on_disk;
+use super::super::target::Bound::{AtMost, RatioAtLeast, RatioAtMost};
 use super::super::target::Target;
-use super::super::target::Want::{AtMost, RatioAtLeast, RatioAtMost};
 use super::{Group, MEBIBYTE, Run, Scenario, progress, scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -12,7 +12,7 @@ pub(super) const GROUP: Group = Group {
     scenarios: &[
         scenario("put-100", "Put 32 B / 256 B, 100 clients on 10 connections", PUT, put_100),
         scenario("put-1000", "Put, 1,000 clients on 100 connections", PUT, put_1000),
-        scenario("put-1", "Put, 1 client", PUT_ALONE, put_1),
+        scenario("put-1", "Put, 1 client", PUT_ONE_CLIENT, put_1),
         scenario("get", "linearizable Get of one key, 100 clients", GET, |run| {
             run.load_at_both_rates(&command(run, "get"), run.scale.requests).map(drop)
         }),
@@ -34,7 +34,7 @@ pub(super) const GROUP: Group = Group {
         progress::SCENARIO,
         Scenario {
             name: "expire",
-            what: "leases that all end in one second, beside 1,000 Puts/s",
+            description: "leases that all expire in the same second, during 1,000 Puts/s",
             // Run only one round, because etcd takes minutes to expire this many leases.
             rounds: 1,
             targets: &[
@@ -45,7 +45,7 @@ pub(super) const GROUP: Group = Group {
         },
         scenario(
             "expire-keys",
-            "the same for 50 leases with 1,000 keys each, under a prev_kv watch",
+            "50 leases with 1,000 keys each expire under a prev_kv watch",
             &[target("p99 during", RatioAtMost(0.5))],
             |run| expire(run, 50, 1000),
         ),
@@ -60,7 +60,7 @@ const PUT: &[Target] = &[
     target("server CPU per op at 70 %", RatioAtMost(THIRD)),
     target("p99 at 70 %", RatioAtMost(0.5)),
 ];
-const PUT_ALONE: &[Target] = &[
+const PUT_ONE_CLIENT: &[Target] = &[
     target("server CPU per op", RatioAtMost(0.25)),
     target("p50", RatioAtMost(0.9)),
     target("server CPU per op at 70 %", RatioAtMost(0.25)),
@@ -92,8 +92,8 @@ fn prepare(run: &mut Run) -> Result<(), String> {
 }
 
 /// Appends this store's key count to a load generator command.
-fn command(run: &Run, words: &str) -> String {
-    format!("{words} -keys={}", run.scale.few_keys)
+fn command(run: &Run, args: &str) -> String {
+    format!("{args} -keys={}", run.scale.small_store_keys)
 }
 
 fn put_100(run: &mut Run) -> Result<(), String> {
@@ -124,13 +124,13 @@ fn watch(run: &mut Run, flags: &str) -> Result<(), String> {
 fn expire(run: &mut Run, leases: u64, keys: u64) -> Result<(), String> {
     let seconds = run.scale.seconds;
     // Allow time to grant the leases at a rate that both servers reach, and then to measure puts without expiries.
-    let at = leases / GRANTS_A_SECOND + seconds + 5;
+    let expiry_seconds = leases / GRANTS_PER_SECOND + seconds + 5;
     let report = run.load(&format!(
-        "expire -keys={leases} -batch={keys} -at={at} -rate=1000 -seconds={seconds}"
+        "expire -keys={leases} -batch={keys} -at={expiry_seconds} -rate=1000 -seconds={seconds}"
     ))?;
     run.add_before_and_during(&report)?;
     run.add("until done", "s", report.value("seconds from the last end until all gone")?);
     Ok(())
 }
 
-const GRANTS_A_SECOND: u64 = 6000;
+const GRANTS_PER_SECOND: u64 = 6000;

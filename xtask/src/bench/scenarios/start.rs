@@ -1,7 +1,7 @@
 //! Measures the duration of a first start, and the resource usage of an idle server.
 
 use super::super::server::Memory;
-use super::super::target::Want::AtMost;
+use super::super::target::Bound::AtMost;
 use super::{Group, MEBIBYTE, Run, Scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -10,7 +10,7 @@ pub(super) const GROUP: Group = Group {
     prepare: |_| Ok(()),
     scenarios: &[Scenario {
         name: "start",
-        what: "first start on an empty folder, idle",
+        description: "first start with an empty data directory",
         rounds: u64::MAX,
         targets: &[target("ready after", AtMost(100.0)), target("resident memory", AtMost(12.0))],
         run: first_start,

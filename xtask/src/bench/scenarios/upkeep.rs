@@ -1,7 +1,7 @@
 //! Scenarios for database file size, large values and adding a member. Each scenario starts with an empty store.
 
+use super::super::target::Bound::{AtMostWhenFull, RatioAtLeast, RatioAtMostWhenFull};
 use super::super::target::Target;
-use super::super::target::Want::{AtMostWhenFull, RatioAtLeast, RatioAtMostWhenFull};
 use super::{Group, Run, Scenario, scenario, target};
 
 pub(super) const GROUP: Group = Group {
@@ -15,25 +15,30 @@ pub(super) const GROUP: Group = Group {
         file("file-100k", |run| overwrite(run, 100_000)),
         file("file-1m", |run| overwrite(run, 1_000_000)),
         scenario("put-large", "Puts of 256 KB, 200 clients", LARGE, |run| {
-            run.store.start_anew(&[], 1)?;
+            run.store.reset_and_start(&[], 1)?;
             let total = run.scale.requests.min(30_000) / 10;
             run.load_once(&format!("put -clients=200 -value-size=262144 -total={total}")).map(drop)
         }),
         Scenario {
             rounds: 1,
-            ..scenario("new-member", "a new member, until it has all keys", NEW_MEMBER, |run| {
-                run.store.start_anew(&[], 1)?;
-                // Write more transactions than etcd retains in its Raft log, so that both servers send a snapshot.
-                let keys = run.scale.keys;
-                let batch = (run.scale.keys / 20_000).max(1);
-                run.load(&format!("fill -keys={keys} -batch={batch}"))?;
-                new_member(run, &format!("-keys={keys}"))
-            })
+            ..scenario(
+                "new-member",
+                "time for a new member to receive all keys",
+                NEW_MEMBER,
+                |run| {
+                    run.store.reset_and_start(&[], 1)?;
+                    // Write more transactions than etcd retains in its Raft log, so that both servers send a snapshot.
+                    let keys = run.scale.keys;
+                    let batch = (run.scale.keys / 20_000).max(1);
+                    run.load(&format!("fill -keys={keys} -batch={batch}"))?;
+                    new_member(run, &format!("-keys={keys}"))
+                },
+            )
         },
-        scenario("shrink", "the file shrinks by itself beside 1,000 Puts/s", SHRINK, shrink),
+        scenario("shrink", "automatic defragmentation during 1,000 Puts/s", SHRINK, shrink),
         Scenario {
             rounds: 1,
-            ..scenario("quota", "the quota is reached; all is deleted and compacted", QUOTA, quota)
+            ..scenario("quota", "fill the quota, then delete all keys and compact", QUOTA, quota)
         },
     ],
 };
@@ -53,18 +58,18 @@ const QUOTA_BYTES: u64 = 256 << 20;
 const WAIT_SECONDS: u64 = 30;
 
 const fn file(name: &'static str, run: fn(&mut Run) -> Result<(), String>) -> Scenario {
-    let what = "40 MB of random values are overwritten and compacted in five rounds";
-    Scenario { rounds: 1, ..scenario(name, what, FILE, run) }
+    let description = "40 MB of random values are overwritten and compacted in five rounds";
+    Scenario { rounds: 1, ..scenario(name, description, FILE, run) }
 }
 
 fn overwrite(run: &mut Run, value_bytes: u64) -> Result<(), String> {
-    run.store.start_anew(&[], 1)?;
+    run.store.reset_and_start(&[], 1)?;
     let bytes = if run.scale.is_full() { 40_000_000 } else { 1_000_000 };
     let keys = bytes / value_bytes;
     let batch = (2000 / value_bytes).max(1);
-    let words = format!("-clients=20 -keys={keys} -batch={batch} -value-size={value_bytes}");
-    run.load(&format!("fill {words}"))?;
-    let file = run.load(&format!("overwrite {words}"))?.value("file, bytes")?;
+    let args = format!("-clients=20 -keys={keys} -batch={batch} -value-size={value_bytes}");
+    run.load(&format!("fill {args}"))?;
+    let file = run.load(&format!("overwrite {args}"))?.value("file, bytes")?;
     run.add("file", "MB", file / MEGABYTE);
     Ok(())
 }
@@ -73,7 +78,7 @@ fn quota(run: &mut Run) -> Result<(), String> {
     let (bytes, seconds) =
         if run.scale.is_full() { (QUOTA_BYTES, WAIT_SECONDS) } else { (4 << 20, 0) };
     run.store.set_quota(bytes);
-    run.store.start_anew(&[], 1)?;
+    run.store.reset_and_start(&[], 1)?;
     let report = run.load(&format!("quota -clients=20 -value-size=4096 -seconds={seconds}"))?;
     run.add("file", "MB", report.value("file, bytes")? / MEGABYTE);
     for name in ["a write works", "the file is small"] {
@@ -90,7 +95,7 @@ fn shrink(run: &mut Run) -> Result<(), String> {
     if run.is_etcd || !run.scale.is_full() {
         return Ok(());
     }
-    run.store.start_anew(&[], 1)?;
+    run.store.reset_and_start(&[], 1)?;
     let keys = run.scale.keys;
     let seconds = run.scale.seconds;
     run.load(&format!("fill -keys={} -batch=100", 2 * keys))?;
@@ -103,10 +108,10 @@ fn shrink(run: &mut Run) -> Result<(), String> {
 fn new_member(run: &mut Run, keys: &str) -> Result<(), String> {
     let data = run.store.directory().join("new");
     let announce = |peer: &str| run.load(&format!("learner -peer={peer}")).map(drop);
-    let (member, began) = run.store.server()?.start_new_member(&data, announce)?;
+    let (member, started) = run.store.server()?.start_new_member(&data, announce)?;
     let old = &run.store.server()?.endpoint;
     run.load_at(&member.endpoint, &format!("joined {keys} -peer={old} -clients=1 -conns=1"))?;
-    run.add("new member", "s", began.elapsed().as_secs_f64());
+    run.add("new member", "s", started.elapsed().as_secs_f64());
     member.kill()?;
     std::fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))
 }

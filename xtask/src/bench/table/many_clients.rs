@@ -1,8 +1,8 @@
 //! Formats the many-clients loads, one per line. They all report the same few figures, each with a target.
 
-use super::{Row, SERVERS, Table, shown};
+use super::{Row, SERVERS, Table, format_number};
 use crate::bench::scenarios::has_many_clients;
-use crate::bench::target::{OF_PART, TargetOutcome};
+use crate::bench::target::{PART_SEPARATOR, TargetOutcome};
 
 const LOST: &str = "lost";
 
@@ -16,39 +16,42 @@ const FIGURES: [(&str, &str); 5] = [
 ];
 
 /// Marks a figure that misses its target.
-const WORSE: &str = " **(!)**";
+const MISSED_MARKER: &str = " **(!)**";
 
 /// Returns a Markdown table with aligned columns, or no lines if no many-clients load ran.
 pub(super) fn lines(table: &Table) -> Vec<String> {
     let mut rows: Vec<Vec<String>> = Vec::new();
     for row in rows_with_many_clients(table) {
-        let (figure, part) = row.figure.split_once(OF_PART).unwrap_or((&row.figure, ""));
+        let (figure, part) = row.figure.split_once(PART_SEPARATOR).unwrap_or((&row.figure, ""));
         let Some(column) = FIGURES.iter().position(|(name, _)| *name == figure) else { continue };
         let load = format!("{} {part}", row.scenario).trim_end().to_owned();
         if rows.last().is_none_or(|last| last[0] != load) {
             rows.push(vec![load]);
-            rows.last_mut().expect("one was pushed").resize(FIGURES.len() + 1, String::new());
+            rows.last_mut()
+                .expect("a row was just pushed")
+                .resize(FIGURES.len() + 1, String::new());
         }
-        rows.last_mut().expect("there is one of this load")[column + 1] = cell(table, row);
+        rows.last_mut().expect("this load has a row")[column + 1] = cell(table, row);
     }
     if rows.is_empty() {
         return Vec::new();
     }
     let [ours, theirs] = SERVERS;
-    let mut head = vec![format!("{ours} / {theirs} = ratio")];
-    head.extend(
+    let mut header = vec![format!("{ours} / {theirs} = ratio")];
+    header.extend(
         FIGURES.map(|(name, unit)| format!("{name}, {unit}").trim_end_matches(", ").to_owned()),
     );
-    rows.insert(0, head);
+    rows.insert(0, header);
     aligned(&rows)
 }
 
 /// Returns the row's verdict. Draws no conclusion if etcd dropped part of the load, because etcd then did less work.
 pub(super) fn verdict(table: &Table, row: &Row) -> Option<TargetOutcome> {
     let verdict = row.verdict(table.full)?;
-    let (figure, part) = row.figure.split_once(OF_PART).unwrap_or((&row.figure, ""));
+    let (figure, part) = row.figure.split_once(PART_SEPARATOR).unwrap_or((&row.figure, ""));
     let is_lost = |other: &&Row| {
-        let rest = other.figure.strip_prefix(LOST).map(|rest| rest.trim_start_matches(OF_PART));
+        let rest =
+            other.figure.strip_prefix(LOST).map(|rest| rest.trim_start_matches(PART_SEPARATOR));
         other.scenario == row.scenario && rest == Some(part)
     };
     let etcd_lost =
@@ -69,11 +72,12 @@ fn rows_with_many_clients(table: &Table) -> impl Iterator<Item = &Row> {
 
 fn cell(table: &Table, row: &Row) -> String {
     let [ours, theirs] = row.medians();
-    let worse = if verdict(table, row) == Some(TargetOutcome::Missed) { WORSE } else { "" };
-    let both = format!("{} / {}", shown(ours), shown(theirs));
+    let marker =
+        if verdict(table, row) == Some(TargetOutcome::Missed) { MISSED_MARKER } else { "" };
+    let both = format!("{} / {}", format_number(ours), format_number(theirs));
     match row.ratio() {
-        ratio if ratio.is_finite() => format!("{both} = {}{worse}", shown(ratio)),
-        _ => format!("{both}{worse}"),
+        ratio if ratio.is_finite() => format!("{both} = {}{marker}", format_number(ratio)),
+        _ => format!("{both}{marker}"),
     }
 }
 
@@ -85,9 +89,9 @@ fn aligned(rows: &[Vec<String>]) -> Vec<String> {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
         format!("| {} |", cells.collect::<Vec<_>>().join(" | "))
     };
-    let rule = widths.iter().map(|width| "-".repeat(*width)).collect();
+    let separator = widths.iter().map(|width| "-".repeat(*width)).collect();
     let mut lines: Vec<String> = rows.iter().map(line).collect();
-    lines.insert(1, line(&rule));
+    lines.insert(1, line(&separator));
     lines
 }
 
@@ -135,7 +139,7 @@ mod tests {
     fn one_lost_event_and_a_long_wait_are_marked_and_counted() {
         let table = table(&[("time", 9.0, 4.0), ("lost", 1.0, 0.0)]);
         assert_eq!(missed(&table), 2);
-        assert_eq!(lines(&table)[2].matches(WORSE.trim()).count(), 2);
+        assert_eq!(lines(&table)[2].matches(MISSED_MARKER.trim()).count(), 2);
     }
 
     #[test]
@@ -145,11 +149,11 @@ mod tests {
             ("lost of checks", 0.0, 7.0),
             ("time of grants", 9.0, 1.0),
         ];
-        assert_eq!(missed(&table(&lost)), 1, "that of the grants");
+        assert_eq!(missed(&table(&lost)), 1, "only the time of the grants counts");
         assert_eq!(
             missed(&table(&[("time", 9.0, 1.0), ("lost", 1.0, 7.0)])),
             1,
-            "what etched lost"
+            "only etched's losses count"
         );
     }
 }

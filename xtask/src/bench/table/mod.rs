@@ -44,7 +44,7 @@ impl Table {
                 .iter()
                 .position(|row| row.scenario == scenario.name && row.figure == name);
             let row = known.unwrap_or_else(|| {
-                let target = scenario.targets.iter().find(|target| target.is_of(&name));
+                let target = scenario.targets.iter().find(|target| target.applies_to(&name));
                 let row = Row {
                     scenario: scenario.name,
                     figure: name,
@@ -80,15 +80,15 @@ impl Table {
     /// Formats the results. Each row shows the medians, their ratio (etched to etcd), the lowest and highest ratio in
     /// any round, and the target. The failures and a count of the targets follow the rows.
     pub(super) fn text(&self) -> String {
-        let narrow = self.rows.iter().filter(|row| !has_many_clients(row.scenario));
-        let mut lines: Vec<String> = narrow.map(|row| row.text(self.full)).collect();
+        let regular_rows = self.rows.iter().filter(|row| !has_many_clients(row.scenario));
+        let mut lines: Vec<String> = regular_rows.map(|row| row.text(self.full)).collect();
         if !lines.is_empty() {
             let [ours, theirs] = SERVERS;
-            let head = format!(
+            let header = format!(
                 "{:16} {:44} {ours:>10} {theirs:>10} {:>7}  {:16} {:15}",
-                "", "", "ratio", "of single rounds", "target"
+                "", "", "ratio", "range of rounds", "target"
             );
-            lines.insert(0, head);
+            lines.insert(0, header);
         }
         lines.extend(many_clients::lines(self));
         lines.extend(self.failures.iter().map(|failure| format!("FAILED {failure}")));
@@ -98,7 +98,7 @@ impl Table {
         let [met, missed, unknown] =
             [TargetOutcome::Met, TargetOutcome::Missed, TargetOutcome::Unknown].map(count);
         lines.push(format!(
-            "targets: {met} met, {missed} missed, {unknown} not judged (size, or no figure)"
+            "targets: {met} met, {missed} missed, {unknown} not checked (reduced scale or no result)"
         ));
         lines.join("\n")
     }
@@ -121,7 +121,9 @@ impl Table {
                 // Leaking is fine, because the table lives until the program exits.
                 let unit: &'static str = text(&row["unit"]).leak();
                 let figure = |value| Figure { name: text(&row["figure"]), unit, value };
-                numbers.into_iter().for_each(|one| table.add(scenario, server, vec![figure(one)]));
+                numbers
+                    .into_iter()
+                    .for_each(|value| table.add(scenario, server, vec![figure(value)]));
             }
         }
         table.failures = list(&json["failures"]).iter().map(text).collect();
@@ -151,7 +153,7 @@ impl Row {
 
     pub(super) fn verdict(&self, full: bool) -> Option<TargetOutcome> {
         let target = self.target?;
-        Some(target.want.judge(self.medians()[0], self.ratio(), full))
+        Some(target.bound.check(self.medians()[0], self.ratio(), full))
     }
 
     /// Returns the row's cells: scenario, figure, both medians, their ratio, its spread, target and verdict.
@@ -159,25 +161,25 @@ impl Row {
         let [ours, theirs] = self.medians();
         let ratios = self.ratios();
         let spread = match (ratios.first(), ratios.last()) {
-            (Some(least), Some(most)) if ratios.len() > 1 => {
-                format!("{} to {}", shown(*least), shown(*most))
+            (Some(min), Some(max)) if ratios.len() > 1 => {
+                format!("{} to {}", format_number(*min), format_number(*max))
             }
             _ => String::new(),
         };
         [
             self.scenario.to_owned(),
-            self.titled(),
-            shown(ours),
-            shown(theirs),
-            shown(self.ratio()),
+            self.title(),
+            format_number(ours),
+            format_number(theirs),
+            format_number(self.ratio()),
             spread,
-            self.target.map(|target| target.want.text()).unwrap_or_default(),
+            self.target.map(|target| target.bound.text()).unwrap_or_default(),
             self.verdict(full).map(TargetOutcome::word).unwrap_or_default().to_owned(),
         ]
     }
 
     /// The figure's name with its unit, if it has one.
-    pub(super) fn titled(&self) -> String {
+    pub(super) fn title(&self) -> String {
         let Self { figure, unit, .. } = self;
         if unit.is_empty() { figure.clone() } else { format!("{figure}, {unit}") }
     }
@@ -197,7 +199,7 @@ impl Row {
             "scenario": self.scenario, "figure": self.figure, "unit": self.unit,
             SERVERS[0]: ours, SERVERS[1]: theirs,
             "median_ratio": self.ratio(), "ratios": self.ratios(),
-            "target": self.target.map(|target| target.want.text()),
+            "target": self.target.map(|target| target.bound.text()),
             "verdict": self.verdict(full).map(TargetOutcome::word),
         })
     }
@@ -205,11 +207,11 @@ impl Row {
 
 /// Formats a Markdown table.
 pub(super) fn markdown(
-    head: &[impl AsRef<str>],
+    header: &[impl AsRef<str>],
     rows: impl Iterator<Item = Vec<String>>,
 ) -> String {
-    let head: Vec<&str> = head.iter().map(AsRef::as_ref).collect();
-    let mut text = format!("| {} |\n{}|\n", head.join(" | "), "| --- ".repeat(head.len()));
+    let header: Vec<&str> = header.iter().map(AsRef::as_ref).collect();
+    let mut text = format!("| {} |\n{}|\n", header.join(" | "), "| --- ".repeat(header.len()));
     text.extend(rows.map(|cells| format!("| {} |\n", cells.join(" | "))));
     text
 }
@@ -227,7 +229,7 @@ fn median(numbers: &[f64]) -> f64 {
 }
 
 /// Formats a number with about three significant digits, regardless of its unit.
-pub(super) fn shown(number: f64) -> String {
+pub(super) fn format_number(number: f64) -> String {
     match number {
         none if !none.is_finite() => "-".to_owned(),
         large if large >= 100.0 => format!("{large:.0}"),
@@ -239,14 +241,14 @@ pub(super) fn shown(number: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::target::Want;
+    use super::super::target::Bound;
     use super::*;
 
     const SCENARIO: Scenario = Scenario {
         name: "put",
-        what: "",
+        description: "",
         rounds: 3,
-        targets: &[Target { figure: "p99", want: Want::RatioAtMost(0.5) }],
+        targets: &[Target { figure: "p99", bound: Bound::RatioAtMost(0.5) }],
         run: |_| Ok(()),
     };
 
@@ -293,9 +295,9 @@ mod tests {
             table.add(scenario, 0, vec![figure]);
         }
         table.fail("put-100", 0, "gone");
-        let again = Table::saved(&table.json());
-        assert_eq!(again.text(), table.text());
-        assert_eq!(again.json(), table.json());
+        let restored = Table::saved(&table.json());
+        assert_eq!(restored.text(), table.text());
+        assert_eq!(restored.json(), table.json());
     }
 
     #[test]
@@ -312,7 +314,7 @@ mod tests {
     fn targets_are_counted() {
         let text = table(&[3.0], &[4.0]).text();
         assert!(
-            text.ends_with("targets: 0 met, 1 missed, 0 not judged (size, or no figure)"),
+            text.ends_with("targets: 0 met, 1 missed, 0 not checked (reduced scale or no result)"),
             "{text}"
         );
     }
