@@ -27,17 +27,17 @@ jobs:
         with:
           python-version: "3.12"
       - run: cargo build --locked --package etched
-      - name: The crates that differ between systems
+      - name: Test the platform-specific code
         run: |
           cargo test --locked --lib --package etched-wal --package etched-storage --package etched-tls
           cargo test --locked --lib --package etched-api http::process
           cargo test --locked --lib --package etched-server system
-      - name: A server in a test in Rust
+      - name: Test the embedded server
         run: |
           cargo test --locked --doc --package etched-server
           cargo test --locked --test embedded --package etched-server -- --skip leave_nothing_in_their_process
-      - name: A server in a test in Go
+      - name: Test the Go fixture
         run: go test -count=1 ./...
         working-directory: packaging/go/etched
-      - name: A server in a test in Python
+      - name: Test the Python fixture
         run: python3 packaging/python/check.py --source

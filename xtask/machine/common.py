@@ -1,4 +1,4 @@
-"""What all checks need: folders, commands of the host, waiting, and the error that fails a check."""
+"""Shared helpers: directories, host commands, polling, and the error that fails a check."""
 
 import contextlib
 import os
@@ -16,36 +16,36 @@ SERVER = Path(os.environ.get("ETCHED_BIN", ROOT / "target" / "tested" / "etched"
 # The release from which the package and the chart are upgraded.
 RELEASE = "8e1ac7e87051"
 # Seconds after which a wait fails. An emulated processor on a busy host is very slow.
-PATIENCE = 900
+TIMEOUT = 900
 
 
 class Failure(Exception):
     """A check has failed."""
 
 
-def expect(condition: object, complaint: str) -> None:
+def expect(condition: object, message: str) -> None:
     """Fails the check unless the condition holds."""
     if not condition:
-        raise Failure(complaint)
+        raise Failure(message)
 
 
-def until(event: str, has_happened: Callable[[], object], pause: float = 1) -> None:
+def wait_for(event: str, condition: Callable[[], object], interval: float = 1) -> None:
     """Waits for an event."""
-    deadline = time.monotonic() + PATIENCE
-    while not has_happened():
-        expect(time.monotonic() < deadline, f"waited {PATIENCE} s for {event}")
-        time.sleep(pause)
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        expect(time.monotonic() < deadline, f"timed out after {TIMEOUT} s waiting for {event}")
+        time.sleep(interval)
 
 
-def run(*command: str | Path, folder: Path = ROOT) -> str:
-    """What a command of the host prints. It must succeed."""
-    done = subprocess.run(command, cwd=folder, check=False, text=True, stdin=subprocess.DEVNULL, capture_output=True)
-    expect(done.returncode == 0, f"`{' '.join(map(str, command))}` has failed:\n{(done.stdout + done.stderr)[-3000:]}")
-    return done.stdout
+def run(*command: str | Path, directory: Path = ROOT) -> str:
+    """Runs a host command that must succeed, and returns its output."""
+    result = subprocess.run(command, cwd=directory, check=False, text=True, stdin=subprocess.DEVNULL, capture_output=True)
+    expect(result.returncode == 0, f"`{' '.join(map(str, command))}` failed:\n{(result.stdout + result.stderr)[-3000:]}")
+    return result.stdout
 
 
-def tied(*command: str | Path) -> list[str | Path]:
-    """A command whose process is killed when this program exits, in whichever way."""
+def with_parent_death_signal(*command: str | Path) -> list[str | Path]:
+    """Wraps a command, so that its process is killed when this program exits for any reason."""
     return ["setpriv", "--pdeathsig=KILL", *command]
 
 
@@ -53,7 +53,7 @@ def tied(*command: str | Path) -> list[str | Path]:
 def running(name: str, *command: str | Path) -> Iterator[None]:
     """Runs a server on the host, with its output in a log of this name."""
     with (RUN / f"{name}.log").open("a") as log:
-        process = subprocess.Popen(tied(*command), cwd=RUN, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        process = subprocess.Popen(with_parent_death_signal(*command), cwd=RUN, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:
         yield
     finally:

@@ -8,24 +8,24 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import build
-from client import LARGE, Client, Refused, below, encoded
-from common import RUN, SERVER, Failure, expect, running, until
+from client import LARGE, Client, RequestError, encoded, prefix_range
+from common import RUN, SERVER, Failure, expect, running, wait_for
 from guest import HOST, Guest
-from load import Work, cut_under_load, large, shrink, small
+from load import Workload, cut_under_load, large, shrink, small
 from volume import DISK_MIB, KINDS, SETUP, Volume, empty_disk
 
-NEEDS = ("cc",)
+REQUIRED_PROGRAMS = ("cc",)
 # xfs allows no smaller volume. Another file takes a part of it, because the emulated server writes slowly.
-SMALL_MIB, TAKEN_MIB = 300, 128
+SMALL_MIB, RESERVED_MIB = 300, 128
 
 
 def files() -> list[Path]:
     """Builds what the checks need, and returns the files for the guest."""
-    return [SERVER, build.freezer()]
+    return [SERVER, build.freeze_library()]
 
 
 @contextlib.contextmanager
-def bench() -> Iterator[Guest]:
+def fixture() -> Iterator[Guest]:
     """A guest without systemd that is switched off, and can be resumed."""
     guest = Guest(systemd=False, disks=[empty_disk(kind) for kind in KINDS])
     try:
@@ -34,7 +34,7 @@ def bench() -> Iterator[Guest]:
         guest.save()
         yield guest
     finally:
-        guest.cut()
+        guest.power_off()
 
 
 @contextlib.contextmanager
@@ -47,10 +47,10 @@ def new_volumes(guest: Guest, mib: int = DISK_MIB) -> Iterator[list[Volume]]:
             volume.mount()
         yield volumes
     except Failure as failure:
-        logs = guest.attempt("tail -n 6 /run/*.log | cut -c -600")[1]
+        logs = guest.try_sh("tail -n 6 /run/*.log | cut -c -600")[1]
         raise Failure(f"{failure}\n{logs}") from failure
     finally:
-        guest.cut()
+        guest.power_off()
 
 
 def start(volumes: Sequence[Volume], *flags: str) -> None:
@@ -68,30 +68,31 @@ def restore_power(volumes: Sequence[Volume]) -> None:
         volume.start()
 
 
-def survive(volumes: Sequence[Volume], works: Sequence[Work], is_due: Callable[[Volume], bool], when: str) -> None:
+def check_power_cut(volumes: Sequence[Volume], workloads: Sequence[Workload], is_ready_for_cut: Callable[[Volume], bool],
+                    when: str) -> None:
     """After a power cut, each server must start with all that it has acknowledged."""
-    cut_under_load(volumes, works, is_due)
+    cut_under_load(volumes, workloads, is_ready_for_cut)
     restore_power(volumes)
     for volume in volumes:
         volume.ledger.verify(volume.client(), f"on {volume.kind} by a power cut {when}")
 
 
-def survive_rename(volumes: Sequence[Volume], works: Sequence[Work], name: str) -> None:
+def check_power_cut_at_rename(volumes: Sequence[Volume], workloads: Sequence[Workload], name: str) -> None:
     """Cuts the power just before the servers rename a file, and then just after it."""
     for moment in ("before", "after"):
         volumes[0].guest.write(f"/run/freeze/{moment}-{name}", "")
-        survive(volumes, works, Volume.is_frozen, f"{moment} the rename of {name}")
+        check_power_cut(volumes, workloads, Volume.is_frozen, f"{moment} the rename of {name}")
 
 
 def after_writes(volumes: Sequence[Volume], count: int) -> Callable[[Volume], bool]:
-    """A cut is due when a server has acknowledged so many further writes."""
+    """Returns a condition that holds once a server has acknowledged `count` more writes."""
     goals = {volume: len(volume.ledger) + count for volume in volumes}
     return lambda volume: len(volume.ledger) >= goals[volume]
 
 
-def kept(volumes: Sequence[Volume], cuts: int) -> str:
+def power_cut_summary(volumes: Sequence[Volume], cuts: int) -> str:
     """The summary of a check with power cuts."""
-    return f"{cuts} cuts have lost none of {sum(len(volume.ledger) for volume in volumes)} writes"
+    return f"{cuts} power cuts lost none of {sum(len(volume.ledger) for volume in volumes)} writes"
 
 
 def power_control(guest: Guest) -> str:
@@ -101,9 +102,9 @@ def power_control(guest: Guest) -> str:
         guest.sh("sync")
         cut_under_load(volumes, [small], after_writes(volumes, 50))
         restore_power(volumes)
-        lost = {volume.kind: volume.ledger.lost(volume.client()) for volume in volumes}
-        expect(all(lost.values()), f"a server without syncs has lost nothing: {lost}")
-        return "writes lost without syncs: " + ", ".join(f"{count} on {kind}" for kind, count in lost.items())
+        lost = {volume.kind: volume.ledger.count_lost(volume.client()) for volume in volumes}
+        expect(all(lost.values()), f"a server without fsync lost no writes: {lost}")
+        return "writes lost without fsync: " + ", ".join(f"{count} on {kind}" for kind, count in lost.items())
 
 
 def power_load(guest: Guest) -> str:
@@ -111,35 +112,35 @@ def power_load(guest: Guest) -> str:
     rounds = [[small] * 4, [small, small, small, shrink]]
     with new_volumes(guest) as volumes:
         start(volumes)
-        for works in rounds:
-            survive(volumes, works, after_writes(volumes, 150), "under load")
-        return kept(volumes, len(rounds))
+        for workloads in rounds:
+            check_power_cut(volumes, workloads, after_writes(volumes, 150), "under load")
+        return power_cut_summary(volumes, len(rounds))
 
 
 def power_log_change(guest: Guest) -> str:
     """Power cuts while the log changes its file, and after the first writes to a new file."""
     with new_volumes(guest) as volumes:
         start(volumes)
-        survive_rename(volumes, [large], "0.tmp")
+        check_power_cut_at_rename(volumes, [large], "0.tmp")
         full = {volume: volume.last_log_file() for volume in volumes}
         for volume in volumes:
             while volume.last_log_file() == full[volume]:
                 for _ in range(4):
                     large(volume, volume.client())
-        survive(volumes, [small], after_writes(volumes, 5), "in a new log file")
-        return kept(volumes, 3)
+        check_power_cut(volumes, [small], after_writes(volumes, 5), "in a new log file")
+        return power_cut_summary(volumes, 3)
 
 
 def power_shrink(guest: Guest) -> str:
     """Power cuts while a smaller copy replaces the store's file."""
     with new_volumes(guest) as volumes:
         start(volumes)
-        survive_rename(volumes, [small, shrink], "db.new")
-        return kept(volumes, 2)
+        check_power_cut_at_rename(volumes, [small, shrink], "db.new")
+        return power_cut_summary(volumes, 2)
 
 
 @contextlib.contextmanager
-def cluster_around(volume: Volume) -> Iterator[list[str]]:
+def host_members(volume: Volume) -> Iterator[list[str]]:
     """Runs two members on the host, where they cost less. Gives the flags for the third one."""
     peers = {name: f"http://{HOST}:{port}" for name, port in (("first", 3101), ("second", 3102))}
     members = ",".join(f"{name}={url}" for name, url in (peers | {"guest": volume.peer_url}).items())
@@ -158,12 +159,12 @@ def bad_sectors(guest: Guest) -> str:
     """A member of three repairs itself after a sector of its store, and then one of its log, has become unreadable."""
     with new_volumes(guest) as volumes:
         for volume in volumes:
-            with cluster_around(volume) as flags:
+            with host_members(volume) as flags:
                 start([volume], *flags)
                 repair(volume, f"{volume.member}/snap/db", flags)
                 repair(volume, volume.last_log_file(), flags)
                 volume.stop()
-    return "the store and the log are repaired on each file system"
+    return "the database and the WAL were repaired on each file system"
 
 
 def repair(volume: Volume, path: str, flags: list[str]) -> None:
@@ -175,9 +176,9 @@ def repair(volume: Volume, path: str, flags: list[str]) -> None:
     volume.stop()
     volume.break_sectors(path, text)
     volume.start(*flags)
-    until(f"the repair of {path}", lambda: volume.guest.attempt(f"ls {path}.damaged-*")[0] and volume.client().serves())
+    wait_for(f"the repair of {path}", lambda: volume.guest.try_sh(f"ls {path}.damaged-*")[0] and volume.client().is_serving())
     volume.ledger.verify(volume.client(), f"after the repair of {path}")
-    expect(value(volume.client(), text) == encoded(text), f"the key in the bad sector of {path} is lost")
+    expect(value(volume.client(), text) == encoded(text), f"the key in the bad sector of {path} was lost")
 
 
 def value(client: Client, key: str) -> str | None:
@@ -190,24 +191,24 @@ def full_volume(guest: Guest) -> str:
     content = os.urandom(LARGE)
     with new_volumes(guest, SMALL_MIB) as volumes:
         for volume in volumes:
-            guest.sh(f"fallocate --length {TAKEN_MIB}M /run/{volume.kind}/other; sync")
+            guest.sh(f"fallocate --length {RESERVED_MIB}M /run/{volume.kind}/other; sync")
         start(volumes)
         counts = {volume: fill(volume, content) for volume in volumes}
-        guest.cut()
+        guest.power_off()
         restore_power(volumes)
         for volume, count in counts.items():
             make_space(volume, content, count)
-        return "writes work again after " + ", ".join(f"{count} MB on {volume.kind}" for volume, count in counts.items())
+        return "writes resumed after " + ", ".join(f"{count} MB on {volume.kind}" for volume, count in counts.items())
 
 
 def make_space(volume: Volume, content: bytes, count: int) -> None:
     """Deletes the values of `fill`, which must all be there. The server must then take writes again by itself."""
     client = volume.client()
-    expect(value(client, f"fill/{count - 1}") == encoded(content), f"the last write on {volume.kind} is lost")
-    answer = client.call("kv/deleterange", **below("fill"))
-    expect(int(answer["deleted"]) >= count, f"{volume.kind} had {answer['deleted']} of {count} large values")
-    client.call("kv/compaction", revision=answer["header"]["revision"], physical=True)
-    until(f"the alarm on {volume.kind} to be cleared", lambda: not client.call("maintenance/alarm").get("alarms"))
+    expect(value(client, f"fill/{count - 1}") == encoded(content), f"the last write on {volume.kind} was lost")
+    response = client.call("kv/deleterange", **prefix_range("fill"))
+    expect(int(response["deleted"]) >= count, f"{volume.kind} had {response['deleted']} of {count} large values")
+    client.call("kv/compaction", revision=response["header"]["revision"], physical=True)
+    wait_for(f"the alarm on {volume.kind} to be cleared", lambda: not client.call("maintenance/alarm").get("alarms"))
     volume.ledger.verify(client, f"on the full {volume.kind}")
 
 
@@ -217,7 +218,7 @@ def fill(volume: Volume, content: bytes) -> int:
     try:
         for count in itertools.count():
             client.put(f"fill/{count}", content)
-    except Refused as error:
+    except RequestError as error:
         expect("database space exceeded" in str(error), f"after {count} MB on {volume.kind}: {error}")
     return count
 

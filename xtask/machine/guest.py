@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from common import BUILT, PATIENCE, RUN, expect, run, tied, until
+from common import BUILT, RUN, TIMEOUT, expect, run, wait_for, with_parent_death_signal
 
 HOST, GUEST = "192.0.2.1", "192.0.2.2"
 SHELL = (GUEST, 23)
@@ -31,7 +31,7 @@ STATUS = "the script has exited with "
 def enter_network() -> None:
     """Moves this program into a new network namespace. It can download nothing after that."""
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "cannot make a network namespace")
+        raise OSError(ctypes.get_errno(), "cannot create a network namespace")
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[name]
     for command in ("link set lo up", "tuntap add guest mode tap", f"address add {HOST}/24 dev guest", "link set guest up"):
@@ -40,13 +40,13 @@ def enter_network() -> None:
 
 def pack(files: Sequence[Path]) -> None:
     """Makes the disk for /opt."""
-    folder = RUN / "opt"
-    folder.mkdir()
+    directory = RUN / "opt"
+    directory.mkdir()
     for file in files:
-        shutil.copy(file, folder)
+        shutil.copy(file, directory)
     (RUN / "opt.img").unlink(missing_ok=True)
-    run("mke2fs", "-q", "-t", "ext4", "-O", "^has_journal", "-d", folder, RUN / "opt.img", "4G")
-    shutil.rmtree(folder)
+    run("mke2fs", "-q", "-t", "ext4", "-O", "^has_journal", "-d", directory, RUN / "opt.img", "4G")
+    shutil.rmtree(directory)
 
 
 class Guest:
@@ -69,18 +69,19 @@ class Guest:
     def boot(self, memory: int | None = None) -> None:
         """Starts the machine, and waits for its shell. `memory` is the descriptor of a file that `save` has written."""
         options, files = ((), ()) if memory is None else (("-incoming", f"fd:{memory}"), (memory,))
-        self._qemu = subprocess.Popen(tied(*self._command, *options), cwd=RUN, env=os.environ | {"TMPDIR": str(RUN)},
-                                      text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=files)
-        self._ask("qmp_capabilities")
-        until("the guest's shell", self._boot_id, 0.3)
+        self._qemu = subprocess.Popen(with_parent_death_signal(*self._command, *options), cwd=RUN,
+                                      env=os.environ | {"TMPDIR": str(RUN)}, text=True,
+                                      stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=files)
+        self._qmp("qmp_capabilities")
+        wait_for("the guest's shell", self._boot_id, 0.3)
 
     def reboot(self) -> None:
         """Lets systemd shut the machine down and start it again."""
         before = self._boot_id()
         self.sh("systemd-run --quiet --on-active=1 --timer-property=AccuracySec=1 systemctl reboot")
-        until("the reboot", lambda: self._boot_id() not in ("", before))
+        wait_for("the reboot", lambda: self._boot_id() not in ("", before))
 
-    def cut(self) -> None:
+    def power_off(self) -> None:
         """Cuts the power. The guest's memory is lost, but no write that a virtual disk has taken."""
         if self._qemu:
             self._qemu.kill()
@@ -89,51 +90,51 @@ class Guest:
 
     def save(self) -> None:
         """Saves the memory of a guest that has written to no disk, and switches it off."""
-        self._ask("migrate", uri="exec:cat >memory.img")
-        until("the saved memory", lambda: self._ask("query-migrate")["status"] == "completed", 0.3)
-        self.cut()
+        self._qmp("migrate", uri="exec:cat >memory.img")
+        wait_for("the memory to be saved", lambda: self._qmp("query-migrate")["status"] == "completed", 0.3)
+        self.power_off()
 
     def resume(self) -> None:
         """Starts with the saved memory and the present disks. This has the effect of a boot, and is much faster."""
         with (RUN / "memory.img").open("rb") as memory:
             self.boot(memory.fileno())
 
-    def attempt(self, script: str, seconds: float = PATIENCE) -> tuple[bool, str]:
+    def try_sh(self, script: str, seconds: float = TIMEOUT) -> tuple[bool, str]:
         """Runs a script in bash up to its first failing command. Returns whether it has succeeded, and its output."""
-        printed = ""
-        with socket.create_connection(SHELL, seconds) as link, link.makefile(errors="replace") as lines:
-            link.sendall(f"(set -e\n{script}\n) </dev/null 2>&1; echo {STATUS}$?; exit\n".encode())
+        output = ""
+        with socket.create_connection(SHELL, seconds) as connection, connection.makefile(errors="replace") as lines:
+            connection.sendall(f"(set -e\n{script}\n) </dev/null 2>&1; echo {STATUS}$?; exit\n".encode())
             for line in lines:
                 text, found, status = line.partition(STATUS)
-                printed += text
+                output += text
                 if found:
-                    return int(status) == 0, printed.strip()
-        raise ConnectionError(f"the guest's shell has exited during `{script}`: {printed}")
+                    return int(status) == 0, output.strip()
+        raise ConnectionError(f"the guest's shell exited during `{script}`: {output}")
 
     def sh(self, script: str) -> str:
         """The output of a script that must succeed."""
-        has_succeeded, printed = self.attempt(script)
-        expect(has_succeeded, f"`{script}` has failed in the guest:\n{printed[-3000:]}")
-        return printed
+        succeeded, output = self.try_sh(script)
+        expect(succeeded, f"`{script}` failed in the guest:\n{output[-3000:]}")
+        return output
 
     def write(self, path: str, text: str) -> None:
         """Writes a file in the guest."""
         self.sh(f"printf %s {shlex.quote(text)} >{path}")
 
     def _boot_id(self) -> str:
-        """What tells this boot from others; empty while the shell does not answer."""
+        """Returns the boot ID, or an empty string while the shell does not respond."""
         expect(self._qemu and self._qemu.poll() is None, "QEMU has exited")
         try:
-            return self.attempt("echo $(</proc/sys/kernel/random/boot_id)", 10)[1]
+            return self.try_sh("echo $(</proc/sys/kernel/random/boot_id)", 10)[1]
         except OSError:
             return ""
 
-    def _ask(self, command: str, **arguments: str) -> Any:
-        """QEMU's answer to a command."""
+    def _qmp(self, command: str, **arguments: str) -> Any:
+        """Sends a QMP command to QEMU, and returns the result."""
         assert self._qemu and self._qemu.stdin and self._qemu.stdout
         print(json.dumps({"execute": command, "arguments": arguments}), file=self._qemu.stdin, flush=True)
         for message in map(json.loads, self._qemu.stdout):
-            expect("error" not in message, f"QEMU has refused {command}: {message}")
+            expect("error" not in message, f"QEMU rejected {command}: {message}")
             if "return" in message:
                 return message["return"]
         raise ConnectionError("QEMU has exited")

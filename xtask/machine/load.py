@@ -4,11 +4,11 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 
-from client import LARGE, Client, Refused
-from common import expect, until
+from client import LARGE, Client, RequestError
+from common import expect, wait_for
 from volume import Volume
 
-Work = Callable[[Volume, Client], None]
+Workload = Callable[[Volume, Client], None]
 
 
 def small(volume: Volume, client: Client) -> None:
@@ -30,31 +30,31 @@ def shrink(volume: Volume, client: Client) -> None:
     client.call("maintenance/defragment")
 
 
-def cut_under_load(volumes: Sequence[Volume], works: Sequence[Work], is_due: Callable[[Volume], bool]) -> None:
-    """Repeats each work on each volume, and cuts the power when that is due for all volumes."""
-    is_over = threading.Event()
+def cut_under_load(volumes: Sequence[Volume], workloads: Sequence[Workload], is_ready_for_cut: Callable[[Volume], bool]) -> None:
+    """Repeats each workload on each volume, and cuts the power when all volumes are ready for it."""
+    stop = threading.Event()
     errors: list[str] = []
 
-    def repeat(work: Work, volume: Volume, client: Client) -> None:
-        while not is_over.is_set():
+    def repeat(workload: Workload, volume: Volume, client: Client) -> None:
+        while not stop.is_set():
             try:
-                work(volume, client)
-            except Refused as error:
+                workload(volume, client)
+            except RequestError as error:
                 # A request may time out on a busy host. Then it is not acknowledged, and does not count.
-                if not is_over.is_set() and "request timed out" not in str(error):
+                if not stop.is_set() and "request timed out" not in str(error):
                     errors.append(f"{volume.kind}: {error}")
                     return
 
-    jobs = [(work, volume, volume.client()) for volume in volumes for work in works]
+    jobs = [(workload, volume, volume.client()) for volume in volumes for workload in workloads]
     threads = [threading.Thread(target=repeat, args=job, daemon=True) for job in jobs]
     for thread in threads:
         thread.start()
     try:
-        until("the moment for the power cut", lambda: errors or all(map(is_due, volumes)), 0.5)
-        expect(not errors, f"requests have failed before the power cut: {errors}")
-        volumes[0].guest.cut()
+        wait_for("the moment for the power cut", lambda: errors or all(map(is_ready_for_cut, volumes)), 0.5)
+        expect(not errors, f"requests failed before the power cut: {errors}")
+        volumes[0].guest.power_off()
     finally:
-        is_over.set()
+        stop.set()
         for thread, (_, _, client) in zip(threads, jobs, strict=True):
             while thread.is_alive():
                 client.interrupt()

@@ -5,7 +5,7 @@ import mmap
 from pathlib import Path
 
 from client import Client, Ledger
-from common import RUN, expect, until
+from common import RUN, expect, wait_for
 from guest import GUEST, Guest
 
 KINDS = ("ext4", "xfs", "btrfs")
@@ -41,7 +41,7 @@ class Volume:
         self._sectors = (mib << 20) // SECTOR
         self._image = empty_disk(kind)
         self._is_formatted = False
-        self._process = ""
+        self._pid = ""
 
     def client(self) -> Client:
         """A new connection to the server."""
@@ -58,17 +58,17 @@ class Volume:
     def start(self, *flags: str) -> None:
         """Starts the server, and waits until it serves."""
         url = f"http://{GUEST}:{self.port}"
-        self._process = self.guest.sh(
+        self._pid = self.guest.sh(
             f"LD_PRELOAD=/opt/freeze.so /opt/etched --name=guest --data-dir=/run/{self.kind}/data --listen-client-urls={url} "
             f"--advertise-client-urls={url} --listen-peer-urls={self.peer_url} --initial-advertise-peer-urls={self.peer_url} "
             f"{' '.join(flags)} >/run/{self.kind}.log 2>&1 & echo $!")
-        until(f"the server on {self.kind}", lambda: self.client().serves() or self._state() in "ZX", 0.5)
-        expect(self.client().serves(), f"the server on {self.kind} has exited")
+        wait_for(f"the server on {self.kind}", lambda: self.client().is_serving() or self._state() in "ZX", 0.5)
+        expect(self.client().is_serving(), f"the server on {self.kind} has exited")
 
     def stop(self) -> None:
         """Stops the server in the orderly way."""
-        self.guest.sh(f"kill {self._process}")
-        until(f"the exit of the server on {self.kind}", lambda: self._state() in "ZX", 0.5)
+        self.guest.sh(f"kill {self._pid}")
+        wait_for(f"the exit of the server on {self.kind}", lambda: self._state() in "ZX", 0.5)
 
     def is_frozen(self) -> bool:
         """Whether inside/freeze.c has stopped the server."""
@@ -76,7 +76,7 @@ class Volume:
 
     def _state(self) -> str:
         """The kernel's letter for the state of the process."""
-        exists, line = self.guest.attempt(f"read -r line </proc/{self._process}/stat; echo $line")
+        exists, line = self.guest.try_sh(f"read -r line </proc/{self._pid}/stat; echo $line")
         return line.split()[2] if exists else "X"
 
     def last_log_file(self) -> str:
@@ -90,7 +90,7 @@ class Volume:
                 dd if={path} bs={BLOCK} skip=$((at / {BLOCK})) count=1 status=none | base64 -w0; echo
             done""")
         rows, end = [], 0
-        for sector in sorted({sector for block in blocks.split() for sector in self._places(base64.b64decode(block))}):
+        for sector in sorted({sector for block in blocks.split() for sector in self._find_sectors(base64.b64decode(block))}):
             if sector > end:
                 rows.append(f"{end} {sector - end} linear {self._device} {end}")
             rows.append(f"{sector} {BLOCK // SECTOR} error")
@@ -98,9 +98,10 @@ class Volume:
         table = "\n".join([*rows, f"{end} {self._sectors - end} linear {self._device} {end}"])
         self.guest.sh(f"""echo '{table}' | {DMSETUP} load {self.kind}; {DMSETUP} resume {self.kind}
             echo 1 >/proc/sys/vm/drop_caches""")
-        expect("Input/output error" in self.guest.attempt(f"cat {path} >/dev/null")[1], f"{path} is still readable")
+        expect("Input/output error" in self.guest.try_sh(f"cat {path} >/dev/null")[1], f"{path} is still readable")
 
-    def _places(self, block: bytes) -> list[int]:
+    def _find_sectors(self, block: bytes) -> list[int]:
         """The sectors where a block with this content begins. A search needs no knowledge of the file system."""
         with self._image.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as disk:
-            return [at // SECTOR for at in range(0, self._sectors * SECTOR, BLOCK) if disk[at:at + len(block)] == block]
+            return [offset // SECTOR for offset in range(0, self._sectors * SECTOR, BLOCK)
+                    if disk[offset:offset + len(block)] == block]

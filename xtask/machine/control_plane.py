@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 import build
-import names
+import dns
 from client import Client
-from common import BUILT, HERE, PATIENCE, RUN, run, running, until
+from common import BUILT, HERE, RUN, TIMEOUT, run, running, wait_for
 from guest import GUEST, HOST, Guest
 
 CONDA = ("kubernetes-server=1.34.3", "kubernetes-helm=4.2.0")
@@ -37,26 +37,26 @@ Object = dict[str, Any]
 
 def node_files() -> list[Path]:
     """Installs Kubernetes, and returns the kubelet and the images."""
-    build.cached(FOLDER, lambda folder: run("micromamba", "create", "--yes", "--quiet", "--prefix", folder / "conda",
+    build.cached(FOLDER, lambda directory: run("micromamba", "create", "--yes", "--quiet", "--prefix", directory / "conda",
                                             "--override-channels", "--channel", "conda-forge", *CONDA))
-    images = [build.distributed(form, f"*-{form}-amd64.tar", f"{form}.tar") for form in ("image", "drop-in")]
+    images = [build.dist_artifact(artifact, f"*-{artifact}-amd64.tar", f"{artifact}.tar") for artifact in ("image", "drop-in")]
     return [PROGRAMS / "kubelet", build.cached("pause", write_pause, Path(__file__)) / "pause.tar", *images]
 
 
-def write_pause(folder: Path) -> None:
+def write_pause(directory: Path) -> None:
     """Writes the image whose process holds the namespaces of a pod."""
-    run("tar", "-cf", folder / "layer.tar", "busybox", folder=BUILT / "debian" / "tree" / "bin")
-    digest = hashlib.sha256((folder / "layer.tar").read_bytes()).hexdigest()
+    run("tar", "-cf", directory / "layer.tar", "busybox", directory=BUILT / "debian" / "tree" / "bin")
+    digest = hashlib.sha256((directory / "layer.tar").read_bytes()).hexdigest()
     config = {"os": "linux", "architecture": "amd64", "config": {"Entrypoint": ["/busybox", "sleep", "1000000"]},
               "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]}}
-    (folder / "config.json").write_text(json.dumps(config))
-    (folder / "manifest.json").write_text(json.dumps([{"Config": "config.json", "RepoTags": [PAUSE], "Layers": ["layer.tar"]}]))
-    run("tar", "-cf", "pause.tar", "manifest.json", "config.json", "layer.tar", folder=folder)
+    (directory / "config.json").write_text(json.dumps(config))
+    (directory / "manifest.json").write_text(json.dumps([{"Config": "config.json", "RepoTags": [PAUSE], "Layers": ["layer.tar"]}]))
+    run("tar", "-cf", "pause.tar", "manifest.json", "config.json", "layer.tar", directory=directory)
 
 
-def image_name(form: str) -> str:
+def image_name(artifact: str) -> str:
     """The name and the tag that an image has got from `cargo xtask dist`."""
-    with tarfile.open(BUILT / form / f"{form}.tar") as image:
+    with tarfile.open(BUILT / artifact / f"{artifact}.tar") as image:
         manifest = image.extractfile("manifest.json")
         assert manifest
         return json.load(manifest)[0]["RepoTags"][0]
@@ -78,13 +78,13 @@ def store_pod() -> Object:
     }}
 
 
-class Plane:
+class ControlPlane:
     """The keys of the control plane, and a client of its apiserver."""
 
     def __init__(self, guest: Guest) -> None:
         self.guest, self._token = guest, os.urandom(16).hex()
         run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=plane", "-addext",
-            f"subjectAltName=IP:{HOST}", "-keyout", "plane.key", "-out", "plane.crt", folder=RUN)
+            f"subjectAltName=IP:{HOST}", "-keyout", "plane.key", "-out", "plane.crt", directory=RUN)
         self._tls = ssl.create_default_context(cafile=RUN / "plane.crt")
         (RUN / "tokens").write_text(f"{self._token},admin,1,system:masters\n")
         (RUN / "kubeconfig").write_text(json.dumps({
@@ -98,7 +98,7 @@ class Plane:
         """The answer of the apiserver."""
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
         request = urllib.request.Request(URL + path, json.dumps(body).encode() if body else None, headers, method=method)
-        with urllib.request.urlopen(request, timeout=PATIENCE, context=self._tls) as response:
+        with urllib.request.urlopen(request, timeout=TIMEOUT, context=self._tls) as response:
             return json.load(response)
 
     def get(self, path: str) -> Object:
@@ -123,39 +123,41 @@ class Plane:
         pod, _, service = name.removesuffix(".default.svc.cluster.local").rpartition(".")
         if "." in pod:
             return []
-        return [endpoint["addresses"][0] for part in self.get("/apis/discovery.k8s.io/v1/endpointslices").get("items", [])
-                if part["metadata"]["labels"]["kubernetes.io/service-name"] == service
-                for endpoint in part["endpoints"] or [] if endpoint["conditions"]["ready"] and pod in ("", endpoint.get("hostname"))]
+        slices = self.get("/apis/discovery.k8s.io/v1/endpointslices").get("items", [])
+        return [endpoint["addresses"][0] for endpoint_slice in slices
+                if endpoint_slice["metadata"]["labels"]["kubernetes.io/service-name"] == service
+                for endpoint in endpoint_slice["endpoints"] or []
+                if endpoint["conditions"]["ready"] and pod in ("", endpoint.get("hostname"))]
 
 
 @contextlib.contextmanager
-def started() -> Iterator[Plane]:
+def started() -> Iterator[ControlPlane]:
     """Boots the node, and starts the control plane when its store serves."""
     guest = Guest(systemd=True)
-    plane = Plane(guest)
+    plane = ControlPlane(guest)
     with contextlib.ExitStack() as stack:
         def start(name: str, *flags: str) -> None:
             stack.enter_context(running(name, PROGRAMS / name, *flags))
 
-        stack.callback(guest.cut)
+        stack.callback(guest.power_off)
         guest.boot()
-        stack.callback(lambda: (RUN / "node.log").write_text(guest.attempt("journalctl; tail -n 200 /var/log/pods/*/*/*")[1]))
+        stack.callback(lambda: (RUN / "node.log").write_text(guest.try_sh("journalctl; tail -n 200 /var/log/pods/*/*/*")[1]))
         run("ip", "route", "add", POD_ADDRESSES, "via", GUEST)
         for name in ("kubeconfig", "plane.crt"):
             guest.write(f"/run/{name}", (RUN / name).read_text())
         guest.sh((HERE / "inside" / "node.sh").read_text())
         guest.write("/run/manifests/etcd.json", json.dumps(store_pod()))
-        until("the static pod of the store", Client().serves)
+        wait_for("the static pod of the store", Client().is_serving)
         start("kube-apiserver", f"--etcd-servers=http://{GUEST}:2379", f"--bind-address={HOST}", f"--advertise-address={HOST}",
               "--tls-cert-file=plane.crt", "--tls-private-key-file=plane.key", "--token-auth-file=tokens",
               "--service-account-key-file=plane.key", "--service-account-signing-key-file=plane.key",
               "--service-account-issuer=test", "--service-cluster-ip-range=203.0.113.0/24", "--endpoint-reconciler-type=none",
               "--disable-admission-plugins=TaintNodesByCondition")
-        until("the node", lambda: plane.get("/api/v1/nodes/guest"))
+        wait_for("the node", lambda: plane.get("/api/v1/nodes/guest"))
         shared = ("--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0")
         start("kube-controller-manager", *shared, f"--controllers={CONTROLLERS}", "--flex-volume-plugin-dir=flex",
               "--root-ca-file=plane.crt")
         start("kube-scheduler", *shared)
-        stack.enter_context(names.serving(plane.addresses))
-        until("the controllers", lambda: plane.get(f"{CORE}/serviceaccounts/default"))
+        stack.enter_context(dns.serving(plane.addresses))
+        wait_for("the controllers", lambda: plane.get(f"{CORE}/serviceaccounts/default"))
         yield plane
