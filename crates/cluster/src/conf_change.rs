@@ -94,36 +94,36 @@ pub fn validate(
     if removed.contains(&id) {
         return Err(MembershipError::IdRemoved.into());
     }
-    let known = members.get(&id);
+    let existing = members.get(&id);
     match change.kind {
         ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode => {
             let Context { member, is_promote } = parse_context(change)?;
             if is_promote {
-                match known {
+                match existing {
                     None => return Err(MembershipError::IdNotFound.into()),
-                    Some(known) if !known.is_learner => {
+                    Some(existing) if !existing.is_learner => {
                         return Err(MembershipError::NotLearner.into());
                     }
                     Some(_) => {}
                 }
                 return check_same_id(id, &member).map(|()| Change::Promote(id));
             }
-            if known.is_some() {
+            if existing.is_some() {
                 return Err(MembershipError::IdExists.into());
             }
             check_urls_unused(&member.peer_urls, members.values())?;
             // As in etcd, the limit does not apply to an `AddNode` change, even if its JSON marks the member as a
             // learner.
-            let learns = change.kind == ConfChangeKind::AddLearnerNode && member.is_learner;
+            let adds_learner = change.kind == ConfChangeKind::AddLearnerNode && member.is_learner;
             let learners = members.values().filter(|member| member.is_learner).count();
-            if learns && learners >= learners_max {
+            if adds_learner && learners >= learners_max {
                 return Err(MembershipError::TooManyLearners.into());
             }
             check_same_id(id, &member).map(|()| Change::Add(member))
         }
-        ConfChangeKind::RemoveNode if known.is_none() => Err(MembershipError::IdNotFound.into()),
+        ConfChangeKind::RemoveNode if existing.is_none() => Err(MembershipError::IdNotFound.into()),
         ConfChangeKind::RemoveNode => Ok(Change::Remove(id)),
-        ConfChangeKind::UpdateNode if known.is_none() => Err(MembershipError::IdNotFound.into()),
+        ConfChangeKind::UpdateNode if existing.is_none() => Err(MembershipError::IdNotFound.into()),
         ConfChangeKind::UpdateNode => {
             let member: Member = parse_context(change)?;
             check_urls_unused(&member.peer_urls, members.values().filter(|other| other.id != id))?;
@@ -156,8 +156,8 @@ fn check_urls_unused<'m>(
     urls: &[String],
     mut others: impl Iterator<Item = &'m Member>,
 ) -> Result<(), MembershipError> {
-    let taken = others.any(|other| urls.iter().any(|url| other.peer_urls.contains(url)));
-    if taken { Err(MembershipError::PeerUrlExists) } else { Ok(()) }
+    let is_in_use = others.any(|other| urls.iter().any(|url| other.peer_urls.contains(url)));
+    if is_in_use { Err(MembershipError::PeerUrlExists) } else { Ok(()) }
 }
 
 /// Decodes the membership change in an entry.
@@ -215,23 +215,23 @@ mod tests {
         };
         let free = r#"{"id":4,"peerURLs":["http://4"],"name":""}"#;
         let learner = r#"{"id":4,"peerURLs":["http://4"],"isLearner":true}"#;
-        let taken = r#"{"id":4,"peerURLs":["http://5","http://2"]}"#;
-        let taken_learner = r#"{"id":4,"peerURLs":["http://1"],"isLearner":true}"#;
+        let used_url = r#"{"id":4,"peerURLs":["http://5","http://2"]}"#;
+        let learner_with_used_url = r#"{"id":4,"peerURLs":["http://1"],"isLearner":true}"#;
         let promote = |id| format!(r#"{{"id":{id},"peerURLs":null,"isPromote":true}}"#);
-        let own = r#"{"id":1,"peerURLs":["http://1"]}"#;
+        let own_url = r#"{"id":1,"peerURLs":["http://1"]}"#;
         let refused: [(ConfChangeKind, u64, &str, MembershipError); 18] = [
             (AddNode, 3, free, IdRemoved),
             (AddLearnerNode, 3, "no JSON", IdRemoved),
             (AddNode, 3, &promote(3), IdRemoved),
             (RemoveNode, 3, "", IdRemoved),
-            (UpdateNode, 3, own, IdRemoved),
-            (AddNode, 1, own, IdExists),
+            (UpdateNode, 3, own_url, IdRemoved),
+            (AddNode, 1, own_url, IdExists),
             // An existing id is reported before a URL conflict. Both are reported before a mismatch between the
             // change's node id and the id in its JSON.
-            (AddNode, 2, taken, IdExists),
-            (AddNode, 4, taken, PeerUrlExists),
-            (AddNode, 9, taken, PeerUrlExists),
-            (AddLearnerNode, 4, taken_learner, PeerUrlExists),
+            (AddNode, 2, used_url, IdExists),
+            (AddNode, 4, used_url, PeerUrlExists),
+            (AddNode, 9, used_url, PeerUrlExists),
+            (AddLearnerNode, 4, learner_with_used_url, PeerUrlExists),
             (AddLearnerNode, 4, learner, TooManyLearners),
             (AddNode, 4, &promote(4), IdNotFound),
             (AddNode, 1, &promote(1), NotLearner),
@@ -242,29 +242,29 @@ mod tests {
             (UpdateNode, 2, r#"{"id":9,"peerURLs":["http://1"]}"#, PeerUrlExists),
         ];
         for (kind, id, context, refusal) in refused {
-            let found = cluster().validate(&change(kind, id, context), 1);
-            assert_eq!(found, Err(ConfChangeError::Refused(refusal)), "{kind:?} {id} {context}");
+            let result = cluster().validate(&change(kind, id, context), 1);
+            assert_eq!(result, Err(ConfChangeError::Refused(refusal)), "{kind:?} {id} {context}");
         }
-        let four = |is_learner| Member {
+        let member_4 = |is_learner| Member {
             id: 4,
             peer_urls: vec!["http://4".to_owned()],
             is_learner,
             ..Member::default()
         };
-        let done: [(ConfChangeKind, u64, &str, Change); 8] = [
-            (AddNode, 4, free, Change::Add(four(false))),
+        let cases: [(ConfChangeKind, u64, &str, Change); 8] = [
+            (AddNode, 4, free, Change::Add(member_4(false))),
             // The learner limit applies only if raft also adds the member as a learner.
-            (AddNode, 4, learner, Change::Add(four(true))),
-            (AddLearnerNode, 4, free, Change::Add(four(false))),
+            (AddNode, 4, learner, Change::Add(member_4(true))),
+            (AddLearnerNode, 4, free, Change::Add(member_4(false))),
             (AddNode, 2, &promote(2), Change::Promote(2)),
             (RemoveNode, 2, "no JSON", Change::Remove(2)),
             (RemoveNode, 1, "", Change::Remove(1)),
-            (UpdateNode, 1, own, Change::PeerUrls(1, vec!["http://1".to_owned()])),
+            (UpdateNode, 1, own_url, Change::PeerUrls(1, vec!["http://1".to_owned()])),
             (UpdateNode, 2, r#"{"id":2,"peerURLs":null}"#, Change::PeerUrls(2, vec![])),
         ];
-        for (kind, id, context, expected) in done {
-            let found = cluster().validate(&change(kind, id, context), 1);
-            assert_eq!(found, Ok(expected), "{kind:?} {id} {context}");
+        for (kind, id, context, expected) in cases {
+            let result = cluster().validate(&change(kind, id, context), 1);
+            assert_eq!(result, Ok(expected), "{kind:?} {id} {context}");
         }
     }
 
@@ -279,10 +279,10 @@ mod tests {
             (UpdateNode, 1, ""),
             (UpdateNode, 1, r#"{"id":2,"peerURLs":["http://9"]}"#),
         ] {
-            let found = cluster().validate(&change(kind, id, context), 1);
+            let result = cluster().validate(&change(kind, id, context), 1);
             assert!(
-                matches!(found, Err(ConfChangeError::Malformed(_))),
-                "{kind:?} {context}: {found:?}"
+                matches!(result, Err(ConfChangeError::Malformed(_))),
+                "{kind:?} {context}: {result:?}"
             );
         }
     }
@@ -311,16 +311,19 @@ mod tests {
             entry(11, change(RemoveNode, 1, "")),
             entry(12, change(AddNode, 1, r#"{"id":1,"peerURLs":["http://1"]}"#)),
         ];
-        let mut behind = cluster();
-        behind.apply_conf_changes(&entries, 1).expect("changes that read");
-        let urls: Vec<_> = behind.members.values().map(|member| &member.peer_urls[0]).collect();
+        let mut lagging = cluster();
+        lagging.apply_conf_changes(&entries, 1).expect("the conf changes are valid");
+        let urls: Vec<_> = lagging.members.values().map(|member| &member.peer_urls[0]).collect();
         assert_eq!(urls, ["http://5"]);
-        assert_eq!(behind.removed, BTreeSet::from([1, 3]));
+        assert_eq!(lagging.removed, BTreeSet::from([1, 3]));
         entries.push(entry(13, change(AddNode, 4, "")));
-        let error = behind.apply_conf_changes(&entries[6..], 1).expect_err("no member");
+        let error =
+            lagging.apply_conf_changes(&entries[6..], 1).expect_err("the context is not a member");
         assert!(error.to_string().contains("entry 13"), "{error}");
         entries[6].kind = EntryKind::ConfChangeV2;
-        let error = behind.apply_conf_changes(&entries[6..], 1).expect_err("several at once");
+        let error = lagging
+            .apply_conf_changes(&entries[6..], 1)
+            .expect_err("a change of several members is rejected");
         assert!(error.to_string().contains("entry 13"), "{error}");
     }
 }

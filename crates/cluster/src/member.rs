@@ -113,13 +113,13 @@ mod tests {
         let json =
             r#"{"id":10276657743932975437,"peerURLs":["http://localhost:2380"],"name":"default"}"#;
         assert_eq!(member.json(), json);
-        assert_eq!(serde_json::from_str::<Member>(json).expect("JSON"), member);
-        let odd = Member { name: "<a&\u{2028}é>".to_owned(), ..Member::default() };
+        assert_eq!(serde_json::from_str::<Member>(json).expect("the JSON is valid"), member);
+        let special_chars = Member { name: "<a&\u{2028}é>".to_owned(), ..Member::default() };
         let json = r#"{"id":0,"peerURLs":[],"name":"\u003ca\u0026\u2028é\u003e"}"#;
-        assert_eq!(odd.json(), json);
-        assert_eq!(serde_json::from_str::<Member>(json).expect("JSON"), odd);
+        assert_eq!(special_chars.json(), json);
+        assert_eq!(serde_json::from_str::<Member>(json).expect("the JSON is valid"), special_chars);
         let joining = r#"{"id":5,"peerURLs":null,"isLearner":true,"isPromote":false}"#;
-        let joining: Member = serde_json::from_str(joining).expect("JSON");
+        let joining: Member = serde_json::from_str(joining).expect("the JSON is valid");
         assert!(joining.is_learner && joining.peer_urls.is_empty());
     }
 }

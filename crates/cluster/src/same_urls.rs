@@ -26,8 +26,8 @@ pub fn compare(ours: &[String], theirs: &[String]) -> Result<(), String> {
 /// textually.
 pub fn position(lists: &[&[String]], theirs: &[String]) -> Option<usize> {
     let deadline = Instant::now() + TIMEOUT;
-    let alike = lists.iter().position(|ours| normalize_all(ours) == normalize_all(theirs));
-    alike.or_else(|| {
+    let exact_match = lists.iter().position(|ours| normalize_all(ours) == normalize_all(theirs));
+    exact_match.or_else(|| {
         lists.iter().position(|ours| compare_with_deadline(deadline, ours, theirs).is_ok())
     })
 }
@@ -49,8 +49,8 @@ fn compare_with_deadline(
     };
     let ours = resolved(ours)?;
     let theirs = resolved(theirs)?;
-    match ours.iter().zip(&theirs).find(|(one, other)| normalize(one) != normalize(other)) {
-        Some((one, other)) => Err(format!("resolved urls: {one:?} != {other:?}")),
+    match ours.iter().zip(&theirs).find(|(left, right)| normalize(left) != normalize(right)) {
+        Some((left, right)) => Err(format!("resolved urls: {left:?} != {right:?}")),
         None => Ok(()),
     }
 }
@@ -98,7 +98,7 @@ fn resolve(url: &str, deadline: Instant) -> Result<String, String> {
     }
     let host = format!("{name}:{port}");
     loop {
-        let error = match look_up(&name.replacen("%25", "%", 1), port) {
+        let error = match lookup(&name.replacen("%25", "%", 1), port) {
             Ok(address) => {
                 tracing::info!(url, host, "resolved-addr" = %address, "resolved URL Host");
                 return Ok(format!("{scheme}://{address}"));
@@ -113,7 +113,7 @@ fn resolve(url: &str, deadline: Instant) -> Result<String, String> {
     }
 }
 
-fn look_up(name: &str, port: &str) -> io::Result<SocketAddr> {
+fn lookup(name: &str, port: &str) -> io::Result<SocketAddr> {
     let port = port.parse().map_err(io::Error::other)?;
     let mut addresses = (name, port).to_socket_addrs()?;
     addresses.next().ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn one_place_has_many_spellings() {
-        for (one, other) in [
+        for (left, right) in [
             ("http://127.0.0.1:1", "http://localhost:1"),
             ("http://[::1]:1", "http://[0:0::1]:1"),
             ("https://[FE80::1%25eth0]:1", "https://[fe80::1%25eth0]:1"),
@@ -138,7 +138,7 @@ mod tests {
             ("http://VM.invalid:1", "http://vm.invalid:1"),
             ("unix://a:1", "unix://a:1"),
         ] {
-            assert_eq!(compared(&[one], &[other]), Ok(()), "{one} {other}");
+            assert_eq!(compared(&[left], &[right]), Ok(()), "{left} {right}");
         }
         let a = "http://127.0.0.1:1";
         let b = "http://127.0.0.2:1";
@@ -149,13 +149,13 @@ mod tests {
     fn a_name_without_an_address_is_given_up_before_the_deadline() {
         let deadline = Instant::now() + RETRY_INTERVAL / 2;
         // The invalid port makes the lookup fail without contacting a name server.
-        let error = resolve("http://a:x", deadline).expect_err("no address");
+        let error = resolve("http://a:x", deadline).expect_err("the address is invalid");
         assert!(error.starts_with(r#"failed to resolve "http://a:x""#), "{error}");
     }
 
     #[test]
     fn a_difference_is_told_in_the_words_of_etcd() {
-        for (ours, theirs, words) in [
+        for (ours, theirs, expected) in [
             (
                 &["http://127.0.0.1:1"][..],
                 &["http://127.0.0.1:2"][..],
@@ -167,7 +167,7 @@ mod tests {
                 r#"len(["http://a:1" "http://b:1"]) != len(["http://a:1"])"#,
             ),
         ] {
-            assert_eq!(compared(ours, theirs), Err(words.to_owned()));
+            assert_eq!(compared(ours, theirs), Err(expected.to_owned()));
         }
     }
 }

@@ -188,8 +188,8 @@ impl Cluster {
     /// Returns the storage version as etcd reports it: the cluster version from 3.6 on, and 3.5.0 before that. Empty
     /// while the cluster version is unknown.
     pub fn storage_version(&self) -> &str {
-        let told = self.version.is_empty() || has_storage_version(&self.version);
-        if told { &self.version } else { "3.5.0" }
+        let is_cluster_version = self.version.is_empty() || has_storage_version(&self.version);
+        if is_cluster_version { &self.version } else { "3.5.0" }
     }
 
     pub fn set_downgrade(&mut self, enabled: bool, target_version: String) -> Vec<Row> {
@@ -241,9 +241,9 @@ pub fn has_storage_version(version: &str) -> bool {
     at_least(version, (3, 6))
 }
 
-fn at_least(version: &str, wanted: (u64, u64)) -> bool {
+fn at_least(version: &str, minimum: (u64, u64)) -> bool {
     let mut parts = version.split('.').map(|part| part.parse().unwrap_or(0));
-    (parts.next().unwrap_or(0), parts.next().unwrap_or(0)) >= wanted
+    (parts.next().unwrap_or(0), parts.next().unwrap_or(0)) >= minimum
 }
 
 fn removed_row(id: u64) -> Row {
@@ -301,8 +301,8 @@ mod tests {
     fn a_row_that_stops_an_etcd_is_not_taken_for_none() {
         let restore = |table: Table, key: &'static str, value: &'static str| {
             let row = (Bytes::from_static(key.as_bytes()), Bytes::from_static(value.as_bytes()));
-            Cluster::restore(|wanted| {
-                Ok::<_, BadRow>(if wanted == table { vec![row.clone()] } else { Vec::new() })
+            Cluster::restore(|requested| {
+                Ok::<_, BadRow>(if requested == table { vec![row.clone()] } else { Vec::new() })
             })
         };
         let downgrade = |value| restore(Table::Cluster, "downgrade", value);
@@ -313,10 +313,12 @@ mod tests {
         assert!(downgrade(r#"{"target-version":"3.x","enabled":true}"#).is_err());
         assert!(downgrade(r#"{"target-version":"","enabled":true}"#).is_err());
         assert!(downgrade("3.6.0").is_err());
-        let off = downgrade(r#"{"target-version":"","enabled":false}"#).expect("switched off");
-        assert_eq!(off.downgrade, None);
-        let on = downgrade(r#"{"target-version":"3.6.0","enabled":true}"#).expect("switched on");
-        assert_eq!(on.downgrade.as_deref(), Some("3.6.0"));
+        let disabled = downgrade(r#"{"target-version":"","enabled":false}"#)
+            .expect("a disabled downgrade is restored");
+        assert_eq!(disabled.downgrade, None);
+        let enabled = downgrade(r#"{"target-version":"3.6.0","enabled":true}"#)
+            .expect("an enabled downgrade is restored");
+        assert_eq!(enabled.downgrade.as_deref(), Some("3.6.0"));
         assert!(restore(Table::Members, "5", r#"{"id":6}"#).is_err());
         assert!(restore(Table::Members, "x", r#"{"id":6}"#).is_err());
         assert!(restore(Table::MembersRemoved, "x", "removed").is_err());

@@ -16,12 +16,12 @@ use crate::state::Cluster;
 pub fn encode(cluster: &Cluster) -> Bytes {
     let members = cluster.members.values().map(member).collect();
     let removed = cluster.removed.iter().map(|id| file(format!("/0/removed_members/{id:x}"), ""));
-    let mut known =
+    let mut directories =
         vec![directory("/0/members", members), directory("/0/removed_members", removed.collect())];
     if !cluster.version.is_empty() {
-        known.push(file("/0/version", &cluster.version));
+        directories.push(file("/0/version", &cluster.version));
     }
-    let root = directory("/", vec![directory("/0", known), directory("/1", Vec::new())]);
+    let root = directory("/", vec![directory("/0", directories), directory("/1", Vec::new())]);
     let (_, root) = root;
     json!({ "Root": root, "CurrentIndex": 0, "CurrentVersion": 2 }).to_string().into()
 }
@@ -94,8 +94,8 @@ fn member(member: &Member) -> Node {
     }
     let mut files = vec![file(format!("{path}/raftAttributes"), &raft_attributes.to_string())];
     if !member.client_urls.is_empty() {
-        let own = json!({ "name": member.name, "clientURLs": member.client_urls });
-        files.push(file(format!("{path}/attributes"), &own.to_string()));
+        let attributes = json!({ "name": member.name, "clientURLs": member.client_urls });
+        files.push(file(format!("{path}/attributes"), &attributes.to_string()));
     }
     directory(path, files)
 }
@@ -144,8 +144,8 @@ mod tests {
             node["Value"].as_str().unwrap().to_owned()
         };
         assert_eq!(value("/0/members/1a/raftAttributes"), r#"{"peerURLs":["http://127.0.0.1:1"]}"#);
-        let own: Value = serde_json::from_str(&value("/0/members/1a/attributes")).unwrap();
-        assert_eq!(own, json!({ "name": "m", "clientURLs": ["http://127.0.0.1:2"] }));
+        let attributes: Value = serde_json::from_str(&value("/0/members/1a/attributes")).unwrap();
+        assert_eq!(attributes, json!({ "name": "m", "clientURLs": ["http://127.0.0.1:2"] }));
         let raft_attributes: Value =
             serde_json::from_str(&value("/0/members/2b/raftAttributes")).unwrap();
         assert_eq!(
@@ -154,8 +154,8 @@ mod tests {
         );
         assert_eq!(value("/0/removed_members/3c"), "");
         assert_eq!(value("/0/version"), "3.7.0");
-        let again = read(&encode(&cluster)).unwrap();
-        assert_eq!(again.cluster.members, cluster.members);
-        assert_eq!((again.cluster.removed, again.keys.len()), (cluster.removed, 0));
+        let decoded = read(&encode(&cluster)).unwrap();
+        assert_eq!(decoded.cluster.members, cluster.members);
+        assert_eq!((decoded.cluster.removed, decoded.keys.len()), (cluster.removed, 0));
     }
 }

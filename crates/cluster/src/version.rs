@@ -36,10 +36,10 @@ impl Version {
     pub fn parse(text: &str) -> Option<Self> {
         let (text, build) = text.split_once('+').unwrap_or((text, ""));
         let (numbers, pre_release) = text.split_once('-').unwrap_or((text, ""));
-        let named = |name: &str| {
+        let is_valid_identifier = |name: &str| {
             name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
         };
-        if !named(build) || !named(pre_release) {
+        if !is_valid_identifier(build) || !is_valid_identifier(pre_release) {
             return None;
         }
         let mut parts = numbers.splitn(3, '.').map(|part| part.parse().ok());
@@ -99,12 +99,13 @@ pub fn decide(
         (None, _) => Decision::Set(oldest),
         (Some(cluster), Some(target)) if target == cluster => Decision::Keep,
         (Some(cluster), Some(target)) => {
-            let possible = target == cluster.previous_minor() && target == oldest.previous_minor();
-            if possible { Decision::Set(target) } else { Decision::Impossible }
+            let is_possible =
+                target == cluster.previous_minor() && target == oldest.previous_minor();
+            if is_possible { Decision::Set(target) } else { Decision::Impossible }
         }
         (Some(cluster), None) => {
-            let rises = cluster.major == oldest.major && cluster.without_patch() < oldest;
-            if rises { Decision::Set(oldest) } else { Decision::Keep }
+            let is_upgrade = cluster.major == oldest.major && cluster.without_patch() < oldest;
+            if is_upgrade { Decision::Set(oldest) } else { Decision::Keep }
         }
     }
 }
@@ -120,8 +121,8 @@ pub fn held_version(cluster: Version) -> Option<Version> {
 /// Returns the cluster versions that this server can join. If `downgrade` is set, returns those that it can join while
 /// the cluster is being downgraded to this server's version.
 pub fn joinable_versions(downgrade: bool) -> RangeInclusive<Version> {
-    let above = Version { minor: OWN.minor + 1, ..OWN };
-    if downgrade { above..=above } else { MIN_CLUSTER..=OWN }
+    let next_minor = Version { minor: OWN.minor + 1, ..OWN };
+    if downgrade { next_minor..=next_minor } else { MIN_CLUSTER..=OWN }
 }
 
 /// Checks whether this server can be a member of a cluster of this version. An older server would misread the entries.

@@ -41,9 +41,10 @@ fn published_attributes_are_stored_and_listed_unless_the_member_has_left() {
 
 #[test]
 fn versions_are_compared_as_numbers() {
-    let of = |version: &str| Cluster { version: version.to_owned(), ..Cluster::default() };
-    for (version, is_enough) in [("", false), ("3.5.0", false), ("3.6.0", true), ("3.10.0", true)] {
-        assert_eq!(of(version).version_at_least(3, 6), is_enough, "{version}");
+    let with_version =
+        |version: &str| Cluster { version: version.to_owned(), ..Cluster::default() };
+    for (version, expected) in [("", false), ("3.5.0", false), ("3.6.0", true), ("3.10.0", true)] {
+        assert_eq!(with_version(version).version_at_least(3, 6), expected, "{version}");
     }
 }
 
@@ -62,14 +63,14 @@ fn a_member_is_found_by_the_text_of_its_urls_and_then_by_their_addresses() {
     let a = urls("http://a.invalid:1");
     let b = urls("http://b.invalid:1");
     assert_eq!(position(&[&a, &b], &b), Some(1), "no name is looked up");
-    let one = urls("http://127.0.0.1:1");
-    let two = urls("http://127.0.0.2:1");
+    let first = urls("http://127.0.0.1:1");
+    let second = urls("http://127.0.0.2:1");
     // The system resolves this short form of an address without a name server.
-    assert_eq!(position(&[&two, &two, &one], &urls("http://127.1:1")), Some(2));
-    assert_eq!(position(&[&one], &two), None);
-    let member = InitialMember { name: "m".to_owned(), peer_urls: one.clone() };
-    assert_eq!(member.check_peer_urls(&one), Ok(()));
-    assert!(member.check_peer_urls(&two).is_err());
+    assert_eq!(position(&[&second, &second, &first], &urls("http://127.1:1")), Some(2));
+    assert_eq!(position(&[&first], &second), None);
+    let member = InitialMember { name: "m".to_owned(), peer_urls: first.clone() };
+    assert_eq!(member.check_peer_urls(&first), Ok(()));
+    assert!(member.check_peer_urls(&second).is_err());
 }
 
 #[test]

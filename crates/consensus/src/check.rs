@@ -170,8 +170,8 @@ fn check_envelope(
         return Err(InvalidMessage::NotForMe(message.to()));
     }
     // A deposed leader forwards a proposal under the id of its original sender, who may be the new leader.
-    let comes_back = kind == Type::MsgProp && message.from() == view.id;
-    if message.from() == 0 || message.from() == view.id && !comes_back {
+    let is_own_proposal = kind == Type::MsgProp && message.from() == view.id;
+    if message.from() == 0 || message.from() == view.id && !is_own_proposal {
         return Err(InvalidMessage::Sender(message.from()));
     }
     // raft-rs treats a message without a term as a local message.
@@ -261,8 +261,8 @@ fn check_entry(entry: &Entry) -> Result<(), InvalidMessage> {
 
 /// Checks an append response. Only a leader processes it, and only in its current term.
 fn check_append_response(message: &Message, view: &NodeView) -> Result<(), InvalidMessage> {
-    let counts = view.role == Role::Leader && message.term() == view.term;
-    if counts && !message.reject() && message.index() > view.last {
+    let is_processed = view.role == Role::Leader && message.term() == view.term;
+    if is_processed && !message.reject() && message.index() > view.last {
         return Err(InvalidMessage::ResponseBeyondLog { index: message.index(), last: view.last });
     }
     Ok(())
@@ -311,10 +311,10 @@ fn check_snapshot(message: &Message, view: &NodeView) -> Result<(), InvalidMessa
 fn check_members(state: &ConfState) -> Result<(), InvalidMessage> {
     let is_joint =
         !state.voters_outgoing.is_empty() || !state.learners_next.is_empty() || state.auto_leave();
-    let mut all: Vec<u64> = state.voters.iter().chain(&state.learners).copied().collect();
-    all.sort_unstable();
-    let twice = all.windows(2).any(|pair| pair[0] == pair[1]);
-    if is_joint || twice || all.first() == Some(&0) || state.voters.is_empty() {
+    let mut ids: Vec<u64> = state.voters.iter().chain(&state.learners).copied().collect();
+    ids.sort_unstable();
+    let has_duplicate = ids.windows(2).any(|pair| pair[0] == pair[1]);
+    if is_joint || has_duplicate || ids.first() == Some(&0) || state.voters.is_empty() {
         return Err(InvalidMessage::Snapshot("its members cannot be"));
     }
     Ok(())

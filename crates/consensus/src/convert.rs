@@ -86,7 +86,8 @@ impl ConfChange {
 
     /// Decodes bytes that prost refuses but etcd accepts. All members must read an entry in the same way.
     fn decode_as_etcd(data: &[u8]) -> Option<raftpb::ConfChange> {
-        let message = Schema::get().find("raftpb.ConfChange").expect("it is in the schema");
+        let message =
+            Schema::get().find("raftpb.ConfChange").expect("the schema contains raftpb.ConfChange");
         raftpb::ConfChange::decode(as_go::rewrite(message, data).ok()?).ok()
     }
 
@@ -206,9 +207,9 @@ mod tests {
             let data =
                 ConfChange { id: 9, kind, node_id: 3, context: Bytes::from_static(b"{}") }.encode();
             let entry = Entry { term: 2, index: 7, kind: EntryKind::ConfChange, data };
-            let inside = entry_to_raft(entry.clone());
-            assert!(inside.data.is_empty());
-            assert_eq!(entry_from_raft(&inside), entry);
+            let raft_entry = entry_to_raft(entry.clone());
+            assert!(raft_entry.data.is_empty());
+            assert_eq!(entry_from_raft(&raft_entry), entry);
         }
     }
 
@@ -228,7 +229,7 @@ mod tests {
     #[test]
     fn a_field_that_etcd_passes_over_does_not_make_a_change_unreadable() {
         let change = ConfChange::decode(Bytes::from_static(b"\x0a\x01x\x18\x05\x20\x07"));
-        let change = change.expect("etcd reads it");
+        let change = change.expect("the change decodes as in etcd");
         assert_eq!((change.id, change.node_id, change.context.len()), (0, 5, 0));
         assert!(ConfChange::decode(Bytes::from_static(b"\x0a\x05x")).is_err());
     }
@@ -238,7 +239,8 @@ mod tests {
         let change =
             |kind| ConfChange { id: 1, kind, node_id: 2, context: Bytes::new() }.for_raft();
         assert!(change(ConfChangeKind::UpdateNode).is_none());
-        let learner = change(ConfChangeKind::AddLearnerNode).expect("raft is told of learners");
+        let learner =
+            change(ConfChangeKind::AddLearnerNode).expect("adding a learner is passed on to raft");
         assert_eq!(learner.get_change_type(), eraftpb::ConfChangeType::AddLearnerNode);
     }
 }

@@ -172,32 +172,33 @@ impl Log {
     /// exceeds its limits, or if some entries that the follower lacks have already been removed, in which case the
     /// follower needs a snapshot anyway.
     pub(crate) fn backlog_after(&self, matched: u64) -> Option<RetainedEntries> {
-        let lacked = self.last().saturating_sub(matched);
-        let is_whole = matched + 1 >= self.first && lacked <= BACKLOG_ENTRIES_MAX;
+        let missing = self.last().saturating_sub(matched);
+        let is_available = matched + 1 >= self.first && missing <= BACKLOG_ENTRIES_MAX;
         let bytes_max = self.backlog_bytes_max;
-        (is_whole && self.bytes <= bytes_max)
+        (is_available && self.bytes <= bytes_max)
             .then_some(RetainedEntries { above: matched, bytes_max })
     }
 
-    /// Removes entries up to `applied`. The newest `keep` entries and those covered by `held` are retained, within
+    /// Removes entries up to `applied`. The newest `keep` entries and those covered by `retained` are kept, within
     /// their size limits.
-    pub(crate) fn trim(&mut self, applied: u64, keep: usize, held: Option<RetainedEntries>) {
+    pub(crate) fn trim(&mut self, applied: u64, keep: usize, retained: Option<RetainedEntries>) {
         assert!(applied <= self.last(), "entry {applied} is applied, but not in the log");
         if self.entries.capacity() > CAPACITY_MIN.max(4 * self.entries.len()) {
             self.entries.shrink_to(2 * self.entries.len());
         }
         while self.first <= applied {
-            let applied_kept = (applied - self.first + 1) as usize;
-            let may_be_lacked = self.first > self.replicated;
-            let is_small = self.bytes <= self.keep_bytes_max
-                || may_be_lacked
+            let applied_count = (applied - self.first + 1) as usize;
+            let may_be_needed = self.first > self.replicated;
+            let is_within_limit = self.bytes <= self.keep_bytes_max
+                || may_be_needed
                     && self.bytes <= self.catch_up_bytes_max.min(self.retained_bytes_max);
-            if applied_kept <= keep && is_small {
+            if applied_count <= keep && is_within_limit {
                 return;
             }
-            let fits =
-                |held: RetainedEntries| self.bytes <= held.bytes_max.min(self.retained_bytes_max);
-            if held.is_some_and(|held| self.first > held.above && fits(held)) {
+            let fits = |retained: RetainedEntries| {
+                self.bytes <= retained.bytes_max.min(self.retained_bytes_max)
+            };
+            if retained.is_some_and(|retained| self.first > retained.above && fits(retained)) {
                 return;
             }
             let prev_term = self.prev_term;
@@ -211,9 +212,9 @@ impl Log {
     }
 
     /// Removes the oldest entries until the log holds at most `bytes_max` bytes. Never removes entries after the
-    /// applied index `upto`.
-    pub(crate) fn trim_to_bytes(&mut self, upto: u64, bytes_max: usize) {
-        while self.first <= upto && self.bytes > bytes_max {
+    /// applied index `up_to`.
+    pub(crate) fn trim_to_bytes(&mut self, up_to: u64, bytes_max: usize) {
+        while self.first <= up_to && self.bytes > bytes_max {
             self.set_spill_above(None);
             self.remove_first();
         }
@@ -255,10 +256,14 @@ impl raft::Storage for Log {
                 Poll::Pending => Err(StorageError::LogTemporarilyUnavailable.into()),
             };
         }
-        assert!(high <= self.last() + 1, "entries up to {high} asked of a log to {}", self.last());
+        assert!(
+            high <= self.last() + 1,
+            "entries up to {high} were requested, but the log ends at {}",
+            self.last()
+        );
         let from = (low - self.first) as usize;
-        let until = (high - self.first) as usize;
-        Ok(up_to_size(self.entries.range(from..until).cloned(), max_size))
+        let end = (high - self.first) as usize;
+        Ok(up_to_size(self.entries.range(from..end).cloned(), max_size))
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -367,24 +372,28 @@ mod tests {
     #[test]
     fn at_least_one_entry_comes_back_whatever_the_size_limit() {
         let log = log();
-        let got = log.entries(5, 9, Some(1), GetEntriesContext::empty(false)).expect("entries");
-        assert_eq!(got.len(), 1);
-        let got = log.entries(5, 9, None, GetEntriesContext::empty(false)).expect("entries");
-        assert_eq!(got.len(), 4);
+        let entries = log
+            .entries(5, 9, Some(1), GetEntriesContext::empty(false))
+            .expect("the entries are in the log");
+        assert_eq!(entries.len(), 1);
+        let entries = log
+            .entries(5, 9, None, GetEntriesContext::empty(false))
+            .expect("the entries are in the log");
+        assert_eq!(entries.len(), 4);
     }
 
     #[test]
     fn entries_that_just_fit_the_size_limit_come_back() {
-        let two = 2 * (10 + ENTRY_OVERHEAD);
-        let got = |limit| {
-            log().entries(5, 9, limit, GetEntriesContext::empty(false)).map(|all| all.len())
+        let two_entries = 2 * (10 + ENTRY_OVERHEAD);
+        let count_within = |limit| {
+            log().entries(5, 9, limit, GetEntriesContext::empty(false)).map(|entries| entries.len())
         };
-        assert_eq!((got(two - 1), got(two)), (Ok(1), Ok(2)));
+        assert_eq!((count_within(two_entries - 1), count_within(two_entries)), (Ok(1), Ok(2)));
     }
 
     #[test]
     fn a_snapshot_is_given_once_if_the_log_continues_it_and_it_was_not_withdrawn() {
-        let given = |index, withdraw: fn(&mut Log)| {
+        let is_offered = |index, withdraw: fn(&mut Log)| {
             let mut log = log();
             let mut snapshot = Snapshot::default();
             snapshot.mut_metadata().index = index;
@@ -392,20 +401,23 @@ mod tests {
             withdraw(&mut log);
             log.snapshot(0, 2).is_ok() && log.snapshot(0, 2).is_err()
         };
-        assert!(given(4, |_| {}) && !given(3, |_| {}));
-        assert!(!given(4, |log| log.remove_snapshot(2)) && !given(4, Log::clear_snapshots));
+        assert!(is_offered(4, |_| {}) && !is_offered(3, |_| {}));
+        assert!(
+            !is_offered(4, |log| log.remove_snapshot(2)) && !is_offered(4, Log::clear_snapshots)
+        );
     }
 
     #[test]
     fn entries_are_kept_for_a_follower_only_while_they_are_all_there_and_within_the_limit() {
         let mut log = log();
-        let above = |log: &Log, matched| log.backlog_after(matched).map(|held| held.above);
+        let backlog_start =
+            |log: &Log, matched| log.backlog_after(matched).map(|retained| retained.above);
         log.backlog_bytes_max = 50;
-        assert_eq!((above(&log, 3), above(&log, 4)), (None, Some(4)));
+        assert_eq!((backlog_start(&log, 3), backlog_start(&log, 4)), (None, Some(4)));
         log.trim(9, 0, log.backlog_after(6));
         assert_eq!(log.first_index(), Ok(7));
         log.append((10..=12).map(|index| entry(index, 2)));
-        assert_eq!(above(&log, 6), None);
+        assert_eq!(backlog_start(&log, 6), None);
     }
 
     #[test]

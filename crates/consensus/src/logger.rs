@@ -105,24 +105,24 @@ fn members(state: &ConfState) -> String {
 /// Translates one raft-rs record into the lines that etcd's raft would log.
 fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
     let text = record.msg().to_string();
-    if SUPPRESSED_LINES.iter().any(|said| text.starts_with(said)) {
+    if SUPPRESSED_LINES.iter().any(|prefix| text.starts_with(prefix)) {
         return Vec::new();
     }
     let fields = Fields::from_record(record);
-    let own = format!("{id:x}");
+    let local_id = format!("{id:x}");
     let term = fields.get("term");
     let kind = fields.get("msg type");
     let mut lines = match &*text {
         "starting a new election" => vec![format!("is starting a new election at term {term}")],
         "broadcasting vote request" => vote_request_lines(&fields),
         "received votes response" => {
-            let is_for = if fields.get("vote") == "true" { "" } else { " rejection" };
+            let rejection = if fields.get("vote") == "true" { "" } else { " rejection" };
             let from = fields.get("from");
             let kind = fields.get("type");
             let votes = fields.get("approvals");
             let rejections = fields.get("rejections");
             vec![
-                format!("received {kind}{is_for} from {from} at term {term}"),
+                format!("received {kind}{rejection} from {from} at term {term}"),
                 format!("has received {votes} {kind} votes and {rejections} vote rejections"),
             ]
         }
@@ -130,8 +130,8 @@ fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
             || text.starts_with("ignored a message with lower term") =>
         {
             let text = text.replace("a message", &format!("a {kind} message"));
-            let theirs = [fields.get("message_term"), fields.get("msg term")].concat();
-            vec![format!("[term: {term}] {text} [term: {theirs}]")]
+            let message_term = [fields.get("message_term"), fields.get("msg term")].concat();
+            vec![format!("[term: {term}] {text} [term: {message_term}]")]
         }
         _ if text.contains("vote from ") || text.contains("cast vote for ") => {
             let text = text.replace("vote from ", &format!("{kind} from "));
@@ -139,27 +139,27 @@ fn lines(id: u64, record: &Record<'_>) -> Vec<String> {
         }
         _ => vec![text.strip_prefix(&format!("{id} ")).unwrap_or(&text).to_owned()],
     };
-    lines.extend(own_vote_lines(&text, &own, term));
-    lines.iter().map(|line| format!("{own} {}", to_etcd_wording(line))).collect()
+    lines.extend(own_vote_lines(&text, &local_id, term));
+    lines.iter().map(|line| format!("{local_id} {}", to_etcd_wording(line))).collect()
 }
 
 /// Returns the log lines for a candidate's vote for itself, which raft-rs does not log.
-fn own_vote_lines(text: &str, own: &str, term: &str) -> Vec<String> {
+fn own_vote_lines(text: &str, local_id: &str, term: &str) -> Vec<String> {
     let response = match text {
         _ if text.starts_with("became pre-candidate") => "MsgPreVoteResp",
         _ if text.starts_with("became candidate") => "MsgVoteResp",
         _ => return Vec::new(),
     };
     vec![
-        format!("received {response} from {own} at term {term}"),
+        format!("received {response} from {local_id} at term {term}"),
         format!("has received 1 {response} votes and 0 vote rejections"),
     ]
 }
 
 /// Returns one log line for each recipient of a vote request.
 fn vote_request_lines(fields: &Fields) -> Vec<String> {
-    let asked = fields.get("to");
-    let ids = asked.trim_matches(['[', ']']).split(", ").filter(|id| !id.is_empty());
+    let recipient = fields.get("to");
+    let ids = recipient.trim_matches(['[', ']']).split(", ").filter(|id| !id.is_empty());
     let term = fields.get("term");
     let kind = fields.get("type");
     let log_term = fields.get("log_term");
@@ -177,17 +177,17 @@ fn to_etcd_wording(text: &str) -> String {
     while let Some(at) = rest.find(|character: char| character.is_ascii_digit()) {
         let (before, from) = rest.split_at(at);
         let end = from.find(|character: char| !character.is_ascii_digit()).unwrap_or(from.len());
-        let (digits, behind) = from.split_at(end);
+        let (digits, tail) = from.split_at(end);
         out.push_str(before);
         match digits.parse::<u64>() {
             Ok(id) if digits.len() >= ID_DIGITS_MIN => out += &format!("{id:x}"),
             _ => out.push_str(digits),
         }
-        rest = behind;
+        rest = tail;
     }
     out.push_str(rest);
-    for (theirs, etcds) in MESSAGES {
-        out = out.replace(theirs, etcds);
+    for (raft_rs_text, etcd_text) in MESSAGES {
+        out = out.replace(raft_rs_text, etcd_text);
     }
     out
 }
@@ -205,7 +205,7 @@ impl Fields {
     }
 
     fn get(&self, key: &str) -> &str {
-        self.0.iter().find(|(known, _)| *known == key).map_or("", |(_, value)| value)
+        self.0.iter().find(|(name, _)| *name == key).map_or("", |(_, value)| value)
     }
 }
 
@@ -229,15 +229,18 @@ mod tests {
         type Err = Never;
 
         fn log(&self, record: &Record<'_>, _: &OwnedKVList) -> Result<(), Never> {
-            self.0.lock().expect("nobody panics").extend(lines(0xcf10_e0f3_4202_5221, record));
+            self.0
+                .lock()
+                .expect("the lock is not poisoned")
+                .extend(lines(0xcf10_e0f3_4202_5221, record));
             Ok(())
         }
     }
 
     #[test]
     fn members_stand_in_hexadecimal_and_votes_say_for_whom() {
-        let said = Arc::default();
-        let log = Logger::root_typed(Collect(Arc::clone(&said)), slog::o!());
+        let logged = Arc::default();
+        let log = Logger::root_typed(Collect(Arc::clone(&logged)), slog::o!());
         let other = 0x1733_d441_949a_edd3_u64;
         let ids = [0x1733_d441_949a_edd3_u64, 7];
         slog::info!(log, "starting a new election"; "term" => 2);
@@ -273,6 +276,6 @@ mod tests {
         ];
         let expected: Vec<String> =
             expected.iter().map(|line| format!("cf10e0f342025221 {line}")).collect();
-        assert_eq!(*said.lock().expect("nobody panics"), expected);
+        assert_eq!(*logged.lock().expect("the lock is not poisoned"), expected);
     }
 }

@@ -55,7 +55,7 @@ pub(crate) fn entry_from_wire(entry: raftpb::Entry) -> Option<Entry> {
 /// Converts a message of raft-rs to etcd's type.
 pub(crate) fn to_wire(mut message: eraftpb::Message) -> raftpb::Message {
     let entries = message.take_entries();
-    let some = |number: u64| (number != 0).then_some(number);
+    let non_zero = |number: u64| (number != 0).then_some(number);
     let commit_term = message.commit_term;
     if let Some(field) = commit_term_field(&mut message) {
         *field = commit_term;
@@ -76,13 +76,13 @@ pub(crate) fn to_wire(mut message: eraftpb::Message) -> raftpb::Message {
         to: Some(message.to),
         from: Some(message.from),
         term: Some(message.term),
-        log_term: some(message.log_term),
-        index: some(message.index),
+        log_term: non_zero(message.log_term),
+        index: non_zero(message.index),
         entries: entries.iter().map(|entry| entry_to_wire(entry_from_raft(entry))).collect(),
-        commit: some(message.commit),
+        commit: non_zero(message.commit),
         snapshot,
         reject: message.reject.then_some(true),
-        reject_hint: some(message.reject_hint),
+        reject_hint: non_zero(message.reject_hint),
         context: (!message.context.is_empty()).then_some(message.context),
         vote: None,
         responses: Vec::new(),

@@ -67,11 +67,11 @@ impl ReadContexts {
         if self.peer_contexts.len() >= PEER_READS_MAX {
             return None;
         }
-        let theirs = message.mut_entries().first_mut().map(eraftpb::Entry::take_data)?;
-        let (id, mut ours) = self.new_request();
-        ours.from = message.from;
-        self.peer_contexts.insert(id, theirs);
-        Some(ours)
+        let peer_context = message.mut_entries().first_mut().map(eraftpb::Entry::take_data)?;
+        let (id, mut local_context) = self.new_request();
+        local_context.from = message.from;
+        self.peer_contexts.insert(id, peer_context);
+        Some(local_context)
     }
 
     /// Defers a read until the leader has committed an entry in its term. Drops the read if too many are already
@@ -101,8 +101,10 @@ impl ReadContexts {
     /// Restores a peer's original context in the ReadIndex response to that peer.
     pub(crate) fn restore_context(&mut self, message: &mut eraftpb::Message) {
         let Some(entry) = message.mut_entries().first_mut() else { return };
-        if let Some(theirs) = self.id(&entry.data).and_then(|id| self.peer_contexts.remove(&id)) {
-            entry.data = theirs;
+        if let Some(peer_context) =
+            self.id(&entry.data).and_then(|id| self.peer_contexts.remove(&id))
+        {
+            entry.data = peer_context;
         }
     }
 
@@ -135,22 +137,30 @@ mod tests {
     fn only_an_answer_to_this_member_since_its_start_ends_a_read() {
         let mut reads = ReadContexts::new(1, 7);
         context(&mut reads);
-        let own = context(&mut reads);
+        let local_context = context(&mut reads);
         let id =
             |request_ctx| Some(reads.to_read_state(&raft::ReadState { index: 9, request_ctx })?.id);
-        assert_eq!(id(own.clone()), Some(2));
-        assert_eq!(id([own, vec![0]].concat()), None);
-        assert_eq!(id(context(&mut ReadContexts::new(1, 6))), None, "before a restart");
-        assert_eq!(id(context(&mut ReadContexts::new(2, 7))), None, "of another member");
+        assert_eq!(id(local_context.clone()), Some(2));
+        assert_eq!(id([local_context, vec![0]].concat()), None);
+        assert_eq!(
+            id(context(&mut ReadContexts::new(1, 6))),
+            None,
+            "a context from before a restart is ignored"
+        );
+        assert_eq!(
+            id(context(&mut ReadContexts::new(2, 7))),
+            None,
+            "another member's context is ignored"
+        );
     }
 
     #[test]
     fn postponed_reads_are_bounded_and_end_with_the_term() {
         let mut reads = ReadContexts::new(1, 7);
-        for (term, left) in [(0, POSTPONED_MAX), (3, 0)] {
+        for (term, remaining) in [(0, POSTPONED_MAX), (3, 0)] {
             (0..=POSTPONED_MAX).for_each(|_| reads.postpone(eraftpb::Message::default()));
             reads.set_leader_term(term);
-            assert_eq!(reads.take_postponed().len(), left);
+            assert_eq!(reads.take_postponed().len(), remaining);
         }
     }
 }

@@ -39,16 +39,16 @@ impl Node {
             self.take_ready(&mut ready, &mut output);
             let number = ready.number();
             self.last_ready = number;
-            let mut at_once = ready.take_messages();
-            drop_redundant_appends(&mut at_once);
-            let later = ready.take_persisted_messages();
+            let mut immediate = ready.take_messages();
+            drop_redundant_appends(&mut immediate);
+            let after_sync = ready.take_persisted_messages();
             output.append = self.take_append(&mut ready);
             self.raw.advance_append_async(ready);
             if self.unsynced.is_empty() {
                 // Neither this `Ready` nor an earlier one waits for the disk.
                 self.raw.on_persist_ready(number);
             }
-            self.send_or_hold(at_once.into_iter().chain(later), &mut output);
+            self.send_or_hold(immediate.into_iter().chain(after_sync), &mut output);
         }
         if output.append.is_none() && self.commits.is_due(self.hard_state.commit) {
             output.append = Some(self.issue_append(None, Vec::new(), false, false));
@@ -96,7 +96,7 @@ impl Node {
     /// # Panics
     /// Panics unless [`Self::syncs_inline`] returns true.
     pub fn advance_inline<D: Disk>(&mut self, writer: &mut Writer<D>) -> Result<Output, Error> {
-        assert!(self.syncs_inline(), "only a lone member waits for its disk");
+        assert!(self.syncs_inline(), "only a single-member cluster syncs inline");
         let mut output = self.begin_output();
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
@@ -109,19 +109,19 @@ impl Node {
                 self.commits.append_saved(append.hard_state.commit);
                 output.snapshot = append.snapshot.or(output.snapshot.take());
             }
-            let mut light = self.raw.advance_append(ready);
-            if let Some(commit) = light.commit_index() {
+            let mut light_ready = self.raw.advance_append(ready);
+            if let Some(commit) = light_ready.commit_index() {
                 debug_assert!(
                     commit >= self.hard_state.commit,
                     "the commit index went back to {commit}"
                 );
                 self.hard_state.commit = commit;
             }
-            messages.extend(light.take_messages());
+            messages.extend(light_ready.take_messages());
             for message in messages {
                 self.send(message, &mut output);
             }
-            self.take_committed(&mut output, &light.take_committed_entries());
+            self.take_committed(&mut output, &light_ready.take_committed_entries());
         }
         if self.commits.needs_append() {
             writer.save(self.hard_state, &[])?;
@@ -145,11 +145,12 @@ impl Node {
         let persisted = self.raw.raft.raft_log.persisted;
         let snapshot = self.installed.take_if(|mark| mark.index <= persisted);
         let mut output = Output { snapshot, ..Output::default() };
-        let waits_for = self.unsynced.front().map_or(u64::MAX, |first| first.number);
+        let first_unsynced = self.unsynced.front().map_or(u64::MAX, |first| first.number);
         while let Some((number, _)) = self.held_messages.front()
-            && *number < waits_for
+            && *number < first_unsynced
         {
-            let (_, message) = self.held_messages.pop_front().expect("it was just there");
+            let (_, message) =
+                self.held_messages.pop_front().expect("the queue's front was just checked");
             self.send(message, &mut output);
         }
         self.commits.release(&mut output.committed);
@@ -163,14 +164,17 @@ impl Node {
         }
         if let Some(state) = ready.hs() {
             let before = self.hard_state;
-            let now = hard_state_from_raft(state);
-            assert!(now.term >= before.term, "the term went back: {before:?}, {now:?}");
-            assert!(now.commit >= before.commit, "the commit index went back: {before:?}, {now:?}");
+            let current = hard_state_from_raft(state);
+            assert!(current.term >= before.term, "the term went back: {before:?}, {current:?}");
             assert!(
-                now.term > before.term || before.vote == 0 || now.vote == before.vote,
-                "a second vote in one term: {before:?}, {now:?}"
+                current.commit >= before.commit,
+                "the commit index went back: {before:?}, {current:?}"
             );
-            self.hard_state = now;
+            assert!(
+                current.term > before.term || before.vote == 0 || current.vote == before.vote,
+                "a second vote in one term: {before:?}, {current:?}"
+            );
+            self.hard_state = current;
         }
         self.take_committed(output, &ready.take_committed_entries());
         for state in ready.take_read_states() {
@@ -260,7 +264,7 @@ impl Node {
         let newest = self.unsynced.back().map(|append| append.number);
         for message in messages {
             self.acknowledged = acknowledgement(&message).or(self.acknowledged);
-            let waits = match message.get_msg_type() {
+            let must_wait = match message.get_msg_type() {
                 MessageType::MsgPropose
                 | MessageType::MsgReadIndex
                 | MessageType::MsgTransferLeader => false,
@@ -272,7 +276,7 @@ impl Node {
                 | MessageType::MsgReadIndexResp => blocks_messages,
                 _ => true,
             };
-            match newest.filter(|_| waits) {
+            match newest.filter(|_| must_wait) {
                 Some(number) => self.hold(number, message),
                 None => self.send(message, output),
             }
@@ -283,9 +287,9 @@ impl Node {
     /// only one of the two is kept. Otherwise the responses would pile up on a follower whose disk hangs, because the
     /// leader repeats its requests.
     fn hold(&mut self, number: u64, message: eraftpb::Message) {
-        let mut same =
+        let mut same_append =
             self.held_messages.iter_mut().rev().take_while(|(other, _)| *other == number);
-        match same.find(|(_, held)| is_superseded_by(held, &message)) {
+        match same_append.find(|(_, held)| is_superseded_by(held, &message)) {
             // The new response is for an old append, and the held response already acknowledges a higher index.
             Some((_, held)) if !message.reject && message.index < held.index => {}
             Some((_, held)) => *held = message,
@@ -314,7 +318,7 @@ impl Node {
 /// Removes each empty append that is followed by an append with entries to the same follower. The later append carries
 /// the commit index too.
 fn drop_redundant_appends(messages: &mut Vec<eraftpb::Message>) {
-    let mut followed: Vec<(u64, u64)> = Vec::new();
+    let mut later_appends: Vec<(u64, u64)> = Vec::new();
     for at in (0..messages.len()).rev() {
         let message = &messages[at];
         if message.get_msg_type() != MessageType::MsgAppend {
@@ -323,8 +327,8 @@ fn drop_redundant_appends(messages: &mut Vec<eraftpb::Message>) {
         let to = message.to;
         let index = message.index;
         if !message.entries.is_empty() {
-            followed.push((to, index));
-        } else if followed.iter().any(|later| later.0 == to && later.1 >= index) {
+            later_appends.push((to, index));
+        } else if later_appends.iter().any(|append| append.0 == to && append.1 >= index) {
             messages.remove(at);
         }
     }
@@ -334,7 +338,7 @@ fn drop_redundant_appends(messages: &mut Vec<eraftpb::Message>) {
 /// acknowledges a read also acknowledges all earlier reads, so it must not be replaced by a response that acknowledges
 /// no read.
 fn is_superseded_by(held: &eraftpb::Message, message: &eraftpb::Message) -> bool {
-    let about = |message: &eraftpb::Message| {
+    let identity = |message: &eraftpb::Message| {
         let has_read = !message.context.is_empty();
         (message.get_msg_type(), message.to, message.term, message.reject, has_read)
     };
@@ -345,7 +349,7 @@ fn is_superseded_by(held: &eraftpb::Message, message: &eraftpb::Message) -> bool
             | MessageType::MsgHeartbeatResponse
             | MessageType::MsgRequestPreVoteResponse
     );
-    repeats && about(held) == about(message)
+    repeats && identity(held) == identity(message)
 }
 
 #[cfg(test)]
@@ -354,7 +358,7 @@ mod tests {
 
     /// Returns the positions of the messages that are kept. Each input is a type, a receiver, an index and an entry
     /// count.
-    fn sent(all: &[(MessageType, u64, u64, usize)]) -> Vec<u64> {
+    fn sent(specs: &[(MessageType, u64, u64, usize)]) -> Vec<u64> {
         let message = |(&(msg_type, to, index, entries), commit)| eraftpb::Message {
             msg_type,
             to,
@@ -363,7 +367,7 @@ mod tests {
             commit,
             ..eraftpb::Message::default()
         };
-        let mut messages = all.iter().zip(0..).map(message).collect();
+        let mut messages = specs.iter().zip(0..).map(message).collect();
         drop_redundant_appends(&mut messages);
         messages.iter().map(|message| message.commit).collect()
     }

@@ -79,7 +79,8 @@ mod tests {
         let (entries, after) = force_new_cluster(id, members, Bytes::new(), state);
         assert_eq!(after, HardState { commit: 10 + entries.len() as u64, ..state });
         assert!(entries.iter().zip(11..).all(|(entry, index)| entry.index == index));
-        let read = |entry: Entry| ConfChange::decode(entry.data).expect("just encoded");
+        let read =
+            |entry: Entry| ConfChange::decode(entry.data).expect("the change was just encoded");
         entries.into_iter().map(read).map(|change| (change.kind, change.node_id)).collect()
     }
 
@@ -92,7 +93,7 @@ mod tests {
     #[test]
     fn entries_after_the_commit_index_stay_only_while_the_member_is_the_sole_voter() {
         // Entry 3 is the last entry known to be committed. The entry at index `joins` adds a second voter.
-        let kept = |is_sole_voter: bool, joins: u64| {
+        let kept_entries = |is_sole_voter: bool, joins: u64| {
             let mut start = InitialState {
                 hard_state: HardState { term: 1, vote: 1, commit: 3 },
                 mark: EntryId::default(),
@@ -101,16 +102,16 @@ mod tests {
                 applied: 1,
             };
             let mut followed = Vec::new();
-            let done = keep_committed(&mut start, is_sole_voter, |entry| {
+            let result = keep_committed(&mut start, is_sole_voter, |entry| {
                 followed.push(entry.index);
                 Ok::<_, ()>(entry.index < joins)
             });
-            assert_eq!((done, start.entries.len() as u64), (Ok(()), start.hard_state.commit));
+            assert_eq!((result, start.entries.len() as u64), (Ok(()), start.hard_state.commit));
             followed
         };
-        assert_eq!(kept(false, 0), [2, 3]);
-        assert_eq!(kept(true, 5), [2, 3, 4, 5]);
-        assert_eq!(kept(true, 9), [2, 3, 4, 5, 6]);
+        assert_eq!(kept_entries(false, 0), [2, 3]);
+        assert_eq!(kept_entries(true, 5), [2, 3, 4, 5]);
+        assert_eq!(kept_entries(true, 9), [2, 3, 4, 5, 6]);
     }
 
     #[test]

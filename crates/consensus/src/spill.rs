@@ -42,7 +42,10 @@ impl SpilledEntries {
 
     pub(crate) fn read(&self, index: u64) -> Poll<Option<Vec<Entry>>> {
         let has_index = self.first().is_some_and(|first| first <= index);
-        self.spill.as_ref().filter(|_| has_index).map_or(Poll::Ready(None), |it| it.read(index))
+        self.spill
+            .as_ref()
+            .filter(|_| has_index)
+            .map_or(Poll::Ready(None), |spill| spill.read(index))
     }
 
     /// Appends `entry`, whose predecessor has term `prev_term`. On failure, drops all entries and returns false.

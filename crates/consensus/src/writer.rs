@@ -33,7 +33,7 @@ impl Append {
         if next.snapshot.is_some() {
             return Err(Box::new(next));
         }
-        assert!(next.number > self.number, "appends are written in their order");
+        assert!(next.number > self.number, "appends are written in order");
         self.number = next.number;
         self.hard_state = next.hard_state;
         if let Some(first) = next.entries.first().map(|entry| entry.index) {
@@ -47,17 +47,17 @@ impl Append {
 
 /// Chooses the snapshot mark at which to open the WAL for a store that has applied index `applied`.
 ///
-/// Prefers the newest mark that leaves at least `kept` entries for slow followers, and falls back to the oldest mark.
-/// Returns `None` if all marks are newer than the store.
+/// Prefers the newest mark that leaves at least `catch_up_entries` entries for slow followers, and falls back to the
+/// oldest mark. Returns `None` if all marks are newer than the store.
 pub fn mark_to_open_at(
     mut marks: Vec<SnapshotMark>,
     applied: u64,
-    kept: u64,
+    catch_up_entries: u64,
 ) -> Option<SnapshotMark> {
     marks.retain(|mark| mark.index <= applied);
     marks.sort_by_key(|mark| mark.index);
-    let far = marks.partition_point(|mark| mark.index + kept <= applied);
-    marks.into_iter().nth(far.saturating_sub(1))
+    let eligible = marks.partition_point(|mark| mark.index + catch_up_entries <= applied);
+    marks.into_iter().nth(eligible.saturating_sub(1))
 }
 
 /// The only writer of the WAL.
@@ -163,12 +163,19 @@ impl<D: Disk> Writer<D> {
     }
 
     /// Records a durable database checkpoint at `mark`, and removes the WAL segments that are no longer needed. Retains
-    /// `kept` entries before `mark` for slow followers, up to 64 MiB, or less on a small volume.
+    /// `catch_up_entries` entries before `mark` for slow followers, up to 64 MiB, or less on a small volume.
     ///
     /// # Errors
     /// [`Error::Wal`] as for [`Self::write`].
-    pub fn checkpointed(&mut self, mark: &SnapshotMark, kept: u64) -> Result<(), Error> {
-        debug_assert!(mark.index <= self.saved.commit, "the file is never ahead of the log");
+    pub fn checkpointed(
+        &mut self,
+        mark: &SnapshotMark,
+        catch_up_entries: u64,
+    ) -> Result<(), Error> {
+        debug_assert!(
+            mark.index <= self.saved.commit,
+            "a checkpoint is never ahead of the saved commit index"
+        );
         debug_assert!(
             self.checkpoints.last().is_none_or(|last| last.index <= mark.index),
             "the checkpoint went back to {}",
@@ -181,10 +188,12 @@ impl<D: Disk> Writer<D> {
                 .push(Checkpoint { index: mark.index, wal_bytes: self.wal.appended_bytes() });
         }
         let bytes = self.wal.appended_bytes();
-        let enough = RETAINED_BYTES_MAX.min(self.wal.free_bytes() / RETAINED_SPACE_DIVISOR);
-        let is_far = |old: &&Checkpoint| kept == 0 || bytes - old.wal_bytes >= enough;
-        let far = self.checkpoints.iter().rev().find(is_far).map_or(0, |old| old.index);
-        let needed = far.max(mark.index.saturating_sub(kept));
+        let retained_bytes = RETAINED_BYTES_MAX.min(self.wal.free_bytes() / RETAINED_SPACE_DIVISOR);
+        let is_old_enough =
+            |old: &&Checkpoint| catch_up_entries == 0 || bytes - old.wal_bytes >= retained_bytes;
+        let retained_from =
+            self.checkpoints.iter().rev().find(is_old_enough).map_or(0, |old| old.index);
+        let needed = retained_from.max(mark.index.saturating_sub(catch_up_entries));
         self.checkpoints.retain(|checkpoint| checkpoint.index >= needed);
         self.wal.release_to(needed)?;
         Ok(())
@@ -254,13 +263,14 @@ mod tests {
     #[test]
     fn a_log_is_opened_where_enough_entries_follow_or_else_at_its_beginning() {
         let mark = |index| SnapshotMark { index, term: 1, conf_state: None };
-        let at = |applied, kept| {
-            let found = mark_to_open_at([10, 40, 20, 30].map(mark).into(), applied, kept);
+        let mark_index = |applied, catch_up_entries| {
+            let found =
+                mark_to_open_at([10, 40, 20, 30].map(mark).into(), applied, catch_up_entries);
             found.map(|mark| mark.index)
         };
-        assert_eq!(at(35, 0), Some(30));
-        assert_eq!(at(35, 15), Some(20));
-        assert_eq!(at(35, 100), Some(10));
-        assert_eq!(at(9, 0), None);
+        assert_eq!(mark_index(35, 0), Some(30));
+        assert_eq!(mark_index(35, 15), Some(20));
+        assert_eq!(mark_index(35, 100), Some(10));
+        assert_eq!(mark_index(9, 0), None);
     }
 }

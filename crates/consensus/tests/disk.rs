@@ -16,7 +16,7 @@ fn a_leader_sends_before_its_own_sync_and_applies_after_it() {
     group.run();
     let commit = group.at(1).node.commit();
     assert_eq!(commit, 2, "two followers are a quorum");
-    assert_eq!(group.at(1).texts(), [] as [&str; 0], "not on this disk yet");
+    assert_eq!(group.at(1).texts(), [] as [&str; 0], "the entry is not synced locally yet");
     assert_eq!(group.at(2).texts(), ["a"]);
     group.at(1).persist();
     group.run();
@@ -56,10 +56,10 @@ fn answers_to_appends_and_votes_wait_for_the_disk() {
 
     let mut group = Group::new(&[1, 2, 3]);
     group.at(2).disk_works = false;
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     group.at(1).node.campaign().unwrap();
     group.run();
-    assert!(!group.at(1).node.is_leader(), "the vote is on no disk");
+    assert!(!group.at(1).node.is_leader(), "the vote is not synced yet");
     group.at(2).persist();
     group.run();
     assert!(group.at(1).node.is_leader());
@@ -73,10 +73,10 @@ fn heartbeats_are_answered_while_entries_wait_for_the_disk() {
     group.run();
     assert_eq!(group.at(2).appends.len(), 1);
     group.tick(1);
-    let beats = group.at(1).drain();
-    for beat in filter_by_type(&beats, MessageType::MsgHeartbeat) {
-        if beat.to() == 2 {
-            group.at(2).node.step(beat).unwrap();
+    let heartbeats = group.at(1).drain();
+    for heartbeat in filter_by_type(&heartbeats, MessageType::MsgHeartbeat) {
+        if heartbeat.to() == 2 {
+            group.at(2).node.step(heartbeat).unwrap();
         }
     }
     let responses = group.at(2).drain();
@@ -86,18 +86,18 @@ fn heartbeats_are_answered_while_entries_wait_for_the_disk() {
 #[test]
 fn heartbeats_are_not_answered_while_a_term_waits_for_the_disk() {
     let mut group = Group::new(&[1, 2, 3]);
-    group.cut.insert(2);
+    group.partitioned.insert(2);
     group.at(1).node.campaign().unwrap();
     group.run();
     assert!(group.at(1).node.is_leader());
-    group.cut.clear();
+    group.partitioned.clear();
     group.at(2).disk_works = false;
     group.tick(1);
-    let beats = group.at(1).drain();
-    for beat in beats.into_iter().filter(|beat| beat.to() == 2) {
-        group.at(2).node.step(beat).unwrap();
+    let heartbeats = group.at(1).drain();
+    for heartbeat in heartbeats.into_iter().filter(|heartbeat| heartbeat.to() == 2) {
+        group.at(2).node.step(heartbeat).unwrap();
     }
-    assert_eq!(group.at(2).drain(), [], "a term that a crash could take back");
+    assert_eq!(group.at(2).drain(), [], "nothing is sent in a term that is not synced");
     group.at(2).persist();
     assert_eq!(filter_by_type(&group.at(2).drain(), MessageType::MsgHeartbeatResp).len(), 1);
 }
@@ -118,7 +118,7 @@ fn a_follower_whose_disk_hangs_does_not_pile_up_answers_and_still_says_how_far_i
     group.at(2).persist();
     let responses = filter_by_type(&group.at(2).drain(), MessageType::MsgAppResp);
     let indexes: Vec<u64> = responses.iter().map(raftpb::Message::index).collect();
-    assert_eq!(indexes, [2, 3], "one for each append that the disk was given");
+    assert_eq!(indexes, [2, 3], "each synced append gets one response");
     for response in responses {
         group.at(1).node.step(response).unwrap();
     }
@@ -128,9 +128,9 @@ fn a_follower_whose_disk_hangs_does_not_pile_up_answers_and_still_says_how_far_i
 #[test]
 fn a_member_whose_new_term_waits_for_the_disk_keeps_the_last_read_it_has_to_acknowledge() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     group.at(2).disk_works = false;
-    let beat = |context: &'static [u8]| raftpb::Message {
+    let heartbeat = |context: &'static [u8]| raftpb::Message {
         r#type: Some(MessageType::MsgHeartbeat.into()),
         from: Some(1),
         to: Some(2),
@@ -139,7 +139,7 @@ fn a_member_whose_new_term_waits_for_the_disk_keeps_the_last_read_it_has_to_ackn
         ..raftpb::Message::default()
     };
     for context in [b"".as_slice(), b"one", b"", b"two", b""] {
-        group.at(2).node.step(beat(context)).unwrap();
+        group.at(2).node.step(heartbeat(context)).unwrap();
         assert_eq!(group.at(2).drain(), []);
     }
     group.at(2).persist();
@@ -190,7 +190,7 @@ fn a_member_that_becomes_the_sole_voter_leads_only_when_all_is_on_disk() {
     let _ = group.at(2).drain();
     assert_eq!(group.at(2).node.conf_state().voters, [2]);
     assert!(!group.at(2).appends.is_empty());
-    group.cut.insert(1);
+    group.partitioned.insert(1);
     for _ in 0..4 * ELECTION_TICKS {
         group.tick(2);
         let _ = group.at(2).drain();
@@ -266,10 +266,10 @@ fn a_leader_whose_disk_hangs_hands_over() {
     group.at(1).disk_works = false;
     group.propose(1, "a");
     group.run();
-    let began = group.now;
+    let started_at = group.now;
     // It takes one second (10 ticks) for the append to count as late, and then one election timeout until the transfer.
     for _ in 0..10 + ELECTION_TICKS {
-        assert!(group.at(1).node.is_leader(), "after {:?}", group.now - began);
+        assert!(group.at(1).node.is_leader(), "after {:?}", group.now - started_at);
         group.tick(1);
         group.run();
     }
@@ -335,8 +335,8 @@ fn a_leader_whose_disk_hangs_and_whom_nobody_relieves_stops_its_heartbeats_and_f
         group.run_holding(|message| message.r#type() == MessageType::MsgTimeoutNow);
     }
     // The transferee never receives the request.
-    for beats in 0..=ELECTION_TICKS {
-        assert!(group.at(1).node.is_leader(), "{beats}");
+    for heartbeats in 0..=ELECTION_TICKS {
+        assert!(group.at(1).node.is_leader(), "{heartbeats}");
         group.tick(1);
         let sent = group.at(1).drain();
         assert_eq!(filter_by_type(&sent, MessageType::MsgHeartbeat), []);
@@ -415,7 +415,7 @@ fn a_leader_whose_disk_hangs_asks_an_active_voter_each_time() {
 }
 
 /// A message to member 1.
-fn to_1(kind: MessageType, from: u64, term: u64) -> raftpb::Message {
+fn message_to_1(kind: MessageType, from: u64, term: u64) -> raftpb::Message {
     let to = Some(1);
     let from = Some(from);
     let term = Some(term);
@@ -426,7 +426,7 @@ fn to_1(kind: MessageType, from: u64, term: u64) -> raftpb::Message {
 fn the_time_that_a_member_waits_for_its_disk_counts_towards_its_next_election() {
     let mut group = Group::new(&[1, 2, 3]);
     group.at(1).disk_works = false;
-    group.at(1).node.step(to_1(MessageType::MsgHeartbeat, 2, 5)).unwrap();
+    group.at(1).node.step(message_to_1(MessageType::MsgHeartbeat, 2, 5)).unwrap();
     for _ in 0..2 * ELECTION_TICKS {
         group.tick(1);
         assert_eq!(group.at(1).drain(), []);
@@ -439,12 +439,12 @@ fn the_time_that_a_member_waits_for_its_disk_counts_towards_its_next_election() 
 #[test]
 fn a_term_that_is_not_even_given_to_the_disk_makes_no_leader() {
     let mut sole = Member::new(1, &[1], &[2]);
-    sole.node.step(to_1(MessageType::MsgHeartbeat, 2, 5)).unwrap();
+    sole.node.step(message_to_1(MessageType::MsgHeartbeat, 2, 5)).unwrap();
     sole.node.campaign().unwrap();
     assert!(!sole.node.is_leader());
     let mut candidate = Member::from_config(&Config { pre_vote: false, ..config(1) }, &[1, 2], &[]);
     candidate.node.campaign().unwrap();
-    let vote = to_1(MessageType::MsgVoteResp, 2, 1);
+    let vote = message_to_1(MessageType::MsgVoteResp, 2, 1);
     assert_eq!(candidate.node.step(vote), Err(InvalidMessage::UnsolicitedVote));
 }
 
@@ -462,7 +462,7 @@ fn a_late_pre_vote_makes_no_sole_voter_lead_whose_entries_wait_for_the_disk() {
     let kind = ConfChangeKind::RemoveNode;
     node.apply_conf_change(&ConfChange { id: 0, kind, node_id: 2, context: Default::default() })
         .unwrap();
-    node.step(to_1(MessageType::MsgPreVoteResp, 3, 2)).unwrap();
+    node.step(message_to_1(MessageType::MsgPreVoteResp, 3, 2)).unwrap();
     assert!(!node.is_leader());
 }
 
@@ -505,9 +505,9 @@ fn a_candidate_whose_disk_has_hung_waits_two_more_election_timeouts_for_its_vote
         };
         (0..100).find(has_campaigned).unwrap()
     };
-    let usual = ticks_until_next_term(0);
-    assert_eq!(ticks_until_next_term(3), usual + 3);
-    assert_eq!(ticks_until_next_term(100), usual + 2 * ELECTION_TICKS);
+    let baseline = ticks_until_next_term(0);
+    assert_eq!(ticks_until_next_term(3), baseline + 3);
+    assert_eq!(ticks_until_next_term(100), baseline + 2 * ELECTION_TICKS);
 }
 
 #[test]
@@ -515,13 +515,13 @@ fn a_leader_stays_if_its_followers_are_silent_during_equally_slow_syncs() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).disk_works = false;
     for _ in 0..5 {
-        group.cut.extend([2, 3]);
+        group.partitioned.extend([2, 3]);
         group.propose(1, "a");
         for _ in 0..3 * ELECTION_TICKS - 2 {
             group.run();
             group.tick(1);
         }
-        group.cut.clear();
+        group.partitioned.clear();
         group.at(1).persist();
         group.tick(1);
         group.run();
@@ -535,7 +535,7 @@ fn only_slow_syncs_keep_a_leader_that_is_cut_off_and_only_for_two_more_timeouts(
         let mut group = Group::led_by(1, &[1, 2, 3]);
         let mut overdue = 0;
         group.at(1).disk_works = false;
-        group.cut.extend([2, 3]);
+        group.partitioned.extend([2, 3]);
         for tick in 1..=2 * ELECTION_TICKS + expected {
             group.propose(1, "a");
             group.run();

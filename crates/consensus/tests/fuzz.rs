@@ -30,8 +30,8 @@ fn fuzzed_changes_of_members_read_back() {
     target.seeds(seeds.map(|bytes| bytes.to_vec())).run(|input| {
         match ConfChange::decode(Bytes::copy_from_slice(input)) {
             Ok(change) => {
-                let again = ConfChange::decode(change.encode());
-                assert_eq!(again.as_ref(), Ok(&change));
+                let decoded = ConfChange::decode(change.encode());
+                assert_eq!(decoded.as_ref(), Ok(&change));
                 shape(&[1, change.kind as usize, change.context.len()])
             }
             Err(error) => outcome(&error.to_string()),
@@ -101,7 +101,7 @@ fn messages() -> Vec<Message> {
         index: Some(9),
         term: Some(2),
     };
-    let mut all: Vec<Message> = [
+    let mut messages: Vec<Message> = [
         MessageType::MsgAppResp,
         MessageType::MsgVote,
         MessageType::MsgVoteResp,
@@ -122,7 +122,7 @@ fn messages() -> Vec<Message> {
         entries,
         ..message(MessageType::MsgApp, 2)
     };
-    all.extend([
+    messages.extend([
         app(vec![]),
         app(vec![entry(2, 1, b"a"), change]),
         Message { entries: vec![entry(0, 0, b"p")], ..message(MessageType::MsgProp, 0) },
@@ -134,18 +134,18 @@ fn messages() -> Vec<Message> {
         },
         Message { reject: Some(true), reject_hint: Some(1), ..message(MessageType::MsgAppResp, 1) },
     ]);
-    all
+    messages
 }
 
 /// The first byte selects the member's role and its actions between messages. Length-prefixed messages follow. The
 /// member must survive any input, and still accept ticks and proposals.
 #[test]
 fn fuzzed_messages_consensus_step_never_end_the_process() {
-    let all: Vec<Vec<u8>> =
-        messages().iter().map(|one| one.encode_length_delimited_to_vec()).collect();
+    let encoded: Vec<Vec<u8>> =
+        messages().iter().map(|message| message.encode_length_delimited_to_vec()).collect();
     let seeds = (0..12_u8).flat_map(|part| {
-        let each = all.iter().map(move |one| [&[part][..], one].concat());
-        each.chain([[&[part][..], &all.concat()].concat()]).collect::<Vec<_>>()
+        let single_messages = encoded.iter().map(move |bytes| [&[part][..], bytes].concat());
+        single_messages.chain([[&[part][..], &encoded.concat()].concat()]).collect::<Vec<_>>()
     });
     let seeds: Vec<Vec<u8>> = seeds.collect();
     Target::new(env!("CARGO_MANIFEST_DIR"), "consensus-step")
@@ -155,10 +155,10 @@ fn fuzzed_messages_consensus_step_never_end_the_process() {
         .run(|input| {
             let Some((part, mut rest)) = input.split_first() else { return 0 };
             let mut member = member(*part);
-            let mut said = Vec::new();
+            let mut outcomes = Vec::new();
             while !rest.is_empty() {
                 let Ok(message) = Message::decode_length_delimited(&mut rest) else { break };
-                said.push(match member.node.step(message) {
+                outcomes.push(match member.node.step(message) {
                     Ok(()) => 0,
                     Err(refused) => outcome(&refused.to_string()),
                 });
@@ -175,6 +175,6 @@ fn fuzzed_messages_consensus_step_never_end_the_process() {
             member.persist();
             member.drain();
             let last = outcome(&format!("{:?}", member.soft_states.last()));
-            said.iter().fold(last, |sum, one| sum.rotate_left(1) ^ one)
+            outcomes.iter().fold(last, |sum, outcome| sum.rotate_left(1) ^ outcome)
         });
 }

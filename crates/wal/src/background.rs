@@ -34,7 +34,7 @@ impl<T: Send + 'static> BackgroundTask<T> {
     }
 
     fn join(mut self) -> Result<T, Error> {
-        let thread = self.0.take().expect("it is taken once, here");
+        let thread = self.0.take().expect("the thread has not been joined yet");
         thread.join().unwrap_or_else(|panic| resume_unwind(panic))
     }
 }
@@ -79,10 +79,10 @@ impl<F: Send + 'static> NextSegment<F> {
         }
         let disk = disk.clone();
         let options = *options;
-        if let Some(work) =
+        if let Some(task) =
             BackgroundTask::spawn("log-reserve", move || reserve_or_remove(&disk, path, &options))
         {
-            *self = Self::Reserving(work);
+            *self = Self::Reserving(task);
         }
     }
 
@@ -95,7 +95,7 @@ impl<F: Send + 'static> NextSegment<F> {
         options: &Options,
     ) -> Result<(), Error> {
         match self {
-            Self::Reserving(work) if !work.is_finished() => Ok(()),
+            Self::Reserving(task) if !task.is_finished() => Ok(()),
             Self::Reserving(_) => self.wait(),
             Self::Ready(_) => Ok(()),
             Self::Missing => {
@@ -108,7 +108,7 @@ impl<F: Send + 'static> NextSegment<F> {
     /// Waits for the preallocating thread, if there is one.
     pub(crate) fn wait(&mut self) -> Result<(), Error> {
         match std::mem::take(self) {
-            Self::Reserving(work) => *self = Self::Ready(work.join()?),
+            Self::Reserving(task) => *self = Self::Ready(task.join()?),
             other => *self = other,
         }
         Ok(())
@@ -157,7 +157,7 @@ impl SegmentRemover {
     /// # Errors
     /// The previous removal failed. The error is returned only once.
     pub(crate) fn check_idle(&mut self) -> Result<bool, Error> {
-        if self.0.as_ref().is_some_and(|work| !work.is_finished()) {
+        if self.0.as_ref().is_some_and(|task| !task.is_finished()) {
             return Ok(false);
         }
         self.wait().map(|()| true)

@@ -47,9 +47,9 @@ pub(crate) fn first_segment<D: Disk>(
     let path = FIRST_SEGMENT.path(dir);
     let file = create_locked(disk, dir, &temp_path)?;
     let mut space = 0;
-    let clean =
+    let clean_up =
         |path: &Path| drop(if dir_existed { disk.remove(path) } else { disk.remove_dir(dir) });
-    let filled = allocate(disk, dir, &file, options)
+    let allocated = allocate(disk, dir, &file, options)
         .map_err(|error| Error::io("reserve space for", &temp_path, error))
         .and_then(|bytes| {
             space = bytes;
@@ -57,11 +57,11 @@ pub(crate) fn first_segment<D: Disk>(
             written.map_err(|error| Error::io("write", &temp_path, error))
         })
         .and_then(|()| {
-            let named = disk.rename(&temp_path, &path);
-            named.map_err(|error| Error::io("rename", &temp_path, error))
+            let renamed = disk.rename(&temp_path, &path);
+            renamed.map_err(|error| Error::io("rename", &temp_path, error))
         });
-    filled.inspect_err(|_| clean(&temp_path))?;
-    sync_dir(disk, dir, options).inspect_err(|_| clean(&path))?;
+    allocated.inspect_err(|_| clean_up(&temp_path))?;
+    sync_dir(disk, dir, options).inspect_err(|_| clean_up(&path))?;
     Ok((Segment { name: FIRST_SEGMENT, path, file: Some(file) }, space))
 }
 
@@ -121,8 +121,8 @@ fn remove_etcd_temp_dir<D: Disk>(disk: &D, dir: &Path) -> Result<(), Error> {
     for name in names {
         let path = name.path(temp_path);
         let file = disk.open(&path, OpenMode::Write);
-        let free = file.and_then(|file| file.try_lock_segment());
-        if !free.map_err(|error| Error::io("lock", &path, error))? {
+        let is_unlocked = file.and_then(|file| file.try_lock_segment());
+        if !is_unlocked.map_err(|error| Error::io("lock", &path, error))? {
             return Err(Error::Locked { path });
         }
     }
@@ -162,13 +162,16 @@ pub(crate) fn allocate<D: Disk>(
 ) -> io::Result<u64> {
     let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
     let mut space = options.segment_bytes;
-    let smallest = space / MIN_SEGMENT_DIVISOR;
-    while space / 2 >= smallest && space + LAST_WRITE_BYTES > free / FREE_SPACE_DIVISOR {
+    let min_space = space / MIN_SEGMENT_DIVISOR;
+    while space / 2 >= min_space && space + LAST_WRITE_BYTES > free / FREE_SPACE_DIVISOR {
         space /= 2;
     }
     // Keep the length that the file already has, which needs no additional space.
     space = space.max(file.size()?.min(options.segment_bytes));
-    debug_assert!(space <= options.segment_bytes, "no segment is longer than the usual one");
+    debug_assert!(
+        space <= options.segment_bytes,
+        "the allocation is at most the configured segment size"
+    );
     file.allocate(space, space + LAST_WRITE_BYTES)?;
     Ok(space)
 }

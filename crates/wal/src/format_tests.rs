@@ -76,16 +76,19 @@ fn a_message_of_another_kind_or_with_a_field_too_many_does_not_decode() {
     let entry = |bytes: &'static [u8]| decode_entry(&Bytes::from_static(bytes)).is_err();
     let state = |bytes: &'static [u8]| decode_state(&Bytes::from_static(bytes)).is_err();
     let snapshot = |bytes: &'static [u8]| decode_snapshot(&Bytes::from_static(bytes)).is_err();
-    let a_state = b"\x08\x02\x10\x07\x18\x09";
-    assert!(entry(a_state) && snapshot(a_state) && !state(a_state));
-    for an_entry in [
+    let state_bytes = b"\x08\x02\x10\x07\x18\x09";
+    assert!(entry(state_bytes) && snapshot(state_bytes) && !state(state_bytes));
+    for entry_bytes in [
         &b"\x10\x02\x18\x03"[..],
         b"\x10\x02\x18\x03\x22\x01x",
         b"\x08\x01\x10\x02\x18\x03\x22\x01x",
         b"\x08\0\x10\x02\x18\x03\x22\x01x",
         b"\x08\0\x10\x02\x18\x03",
     ] {
-        assert!(state(an_entry) && snapshot(an_entry) && !entry(an_entry), "{an_entry:02x?}");
+        assert!(
+            state(entry_bytes) && snapshot(entry_bytes) && !entry(entry_bytes),
+            "{entry_bytes:02x?}"
+        );
     }
     assert!(entry(b"\x10\x02\x18\x03\x22\x01x\x28\x01") && entry(b"\x10\x02\x18\x03\x22\x02x"));
     assert!(entry(b"\x10\x80\x80\x80\x80\x80\x80\x80\x80\x80\x02\x18\x03"));
@@ -111,7 +114,7 @@ fn records_of_etcd_encode_to_the_same_bytes_again() {
     let (records, end) = read_all(Path::new(FIXTURE));
     assert_eq!(end, written.len() as u64);
     let mut kinds = [0; 4];
-    let again = encoded(|encoder| {
+    let reencoded = encoded(|encoder| {
         for record in &records {
             match record {
                 Record::Metadata(metadata) => encoder.segment_head(metadata),
@@ -127,9 +130,12 @@ fn records_of_etcd_encode_to_the_same_bytes_again() {
             }] += 1;
         }
     });
-    assert_eq!(again, written);
+    assert_eq!(reencoded, written);
     assert_eq!(kinds[0], 1);
-    assert!(kinds[1..].iter().all(|&count| count > 2), "the fixture holds too little: {kinds:?}");
+    assert!(
+        kinds[1..].iter().all(|&count| count > 2),
+        "the fixture has too few records of some kind: {kinds:?}"
+    );
 }
 
 #[test]

@@ -49,16 +49,16 @@ fn fuzzed_records_decode_to_what_encodes_to_the_same() {
         let data = Bytes::copy_from_slice(&body[envelope.data.clone()]);
         let decoded = match envelope.kind {
             ENTRY => decode_entry(&data).map(|entry| {
-                let again = data_of(&frame_of(|encoder| encoder.entry(&entry)));
-                assert_eq!(decode_entry(&again), Ok(entry));
+                let reencoded = data_of(&frame_of(|encoder| encoder.entry(&entry)));
+                assert_eq!(decode_entry(&reencoded), Ok(entry));
             }),
             STATE => decode_state(&data).map(|state| {
-                let again = data_of(&frame_of(|encoder| encoder.state(&state)));
-                assert_eq!(decode_state(&again), Ok(state));
+                let reencoded = data_of(&frame_of(|encoder| encoder.state(&state)));
+                assert_eq!(decode_state(&reencoded), Ok(state));
             }),
             SNAPSHOT => decode_snapshot(&data).map(|mark| {
-                let again = data_of(&frame_of(|encoder| encoder.snapshot(&mark)));
-                assert_eq!(decode_snapshot(&again), Ok(mark));
+                let reencoded = data_of(&frame_of(|encoder| encoder.snapshot(&mark)));
+                assert_eq!(decode_snapshot(&reencoded), Ok(mark));
             }),
             CRC => Ok(()),
             _ => return 2,

@@ -63,9 +63,9 @@ pub(crate) fn open<D: Disk>(
     let segments = lock_segments(disk, dir, at.index, options.wait_for_lock, |path| {
         disk.open(path, OpenMode::Write)
     })?;
-    let known = (options.applied_index, options.applied_bytes_max);
+    let applied_limit = (options.applied_index, options.applied_bytes_max);
     let mut opened =
-        read_segments(disk, dir, segments, Replay::new(at, TornTailPolicy::Repair, known))?;
+        read_segments(disk, dir, segments, Replay::new(at, TornTailPolicy::Repair, applied_limit))?;
     if let Some(damage) = opened.damage.take() {
         return Err(damage);
     }
@@ -81,7 +81,7 @@ pub(crate) fn open<D: Disk>(
     );
     debug_assert!(
         contents.entries.last().is_none_or(|last| last.index <= opened.last_index),
-        "the next entry follows all that were read"
+        "no entry that was read is beyond the last index"
     );
     let tail = opened.segments.last().expect("a log has a segment");
     let file = tail.file.as_ref().expect("the last segment is always opened");
@@ -98,8 +98,8 @@ pub(crate) fn open<D: Disk>(
 }
 
 /// Reads the same contents as [`Wal::open`](crate::Wal::open), but does not modify the WAL: a torn write at the end is
-/// ignored instead of truncated. The WAL is locked during the read. To save memory, normal entries up to index `known`
-/// are returned without their data.
+/// ignored instead of truncated. The WAL is locked during the read. To save memory, normal entries up to index
+/// `applied_index` are returned without their data.
 ///
 /// # Errors
 /// As [`Wal::open`](crate::Wal::open).
@@ -107,9 +107,9 @@ pub fn read<D: Disk>(
     disk: &D,
     dir: &Path,
     at: &SnapshotMark,
-    known: u64,
+    applied_index: u64,
 ) -> Result<Contents, Error> {
-    let (contents, damage) = read_until_damage(disk, dir, at, known)?;
+    let (contents, damage) = read_until_damage(disk, dir, at, applied_index)?;
     damage.map_or(Ok(contents), Err)
 }
 
@@ -121,10 +121,10 @@ pub fn read_until_damage<D: Disk>(
     disk: &D,
     dir: &Path,
     at: &SnapshotMark,
-    known: u64,
+    applied_index: u64,
 ) -> Result<(Contents, Option<Error>), Error> {
     let segments = lock_segments(disk, dir, at.index, false, |path| open_to_read(disk, path))?;
-    let replay = Replay::new(at, TornTailPolicy::Ignore, (known, 0));
+    let replay = Replay::new(at, TornTailPolicy::Ignore, (applied_index, 0));
     let OpenedLog { contents, damage, .. } = read_segments(disk, dir, segments, replay)?;
     Ok((contents, damage))
 }
@@ -150,9 +150,9 @@ fn read_segments<D: Disk>(
         let Some(file) = &segment.file else { continue };
         let crc = end.map(|end: SegmentEnd| end.crc);
         match replay.replay_segment(disk, segment, file, crc, position == last) {
-            Ok(here) => {
-                bytes += here.offset;
-                end = Some(here);
+            Ok(segment_end) => {
+                bytes += segment_end.offset;
+                end = Some(segment_end);
             }
             Err(error @ Error::Damaged { .. }) => {
                 damage = Some(error);
@@ -225,11 +225,11 @@ pub fn valid_snapshots_until_damage<D: Disk>(
     let mut damaged = None;
     'segments: for (position, name) in names.iter().enumerate() {
         let path = name.path(dir);
-        let failed = |error| Error::io("read", &path, error);
-        let file = disk.open(&path, OpenMode::Read).map_err(failed)?;
-        let mut reader = SegmentReader::new(&file, crc).map_err(failed)?;
+        let io_error = |error| Error::io("read", &path, error);
+        let file = disk.open(&path, OpenMode::Read).map_err(io_error)?;
+        let mut reader = SegmentReader::new(&file, crc).map_err(io_error)?;
         loop {
-            match reader.next().map_err(failed)? {
+            match reader.next().map_err(io_error)? {
                 Step::Record { record: Record::Snapshot(mark), .. } => {
                     let replaces = mark.index > 0 && !terms.contains(mark.index, mark.term);
                     marks.push((mark, replaces));
@@ -280,7 +280,7 @@ impl TermHistory {
 
     pub(crate) fn contains(&self, index: u64, term: u64) -> bool {
         let start = self.starts.iter().rev().find(|(first, _)| *first <= index);
-        index <= self.last && start.is_some_and(|(_, found)| *found == term)
+        index <= self.last && start.is_some_and(|(_, start_term)| *start_term == term)
     }
 }
 
@@ -330,12 +330,12 @@ fn lock_segments<D: Disk>(
                 }
                 Err(error) => return Err(Error::io("open", &segment.path, error)),
             };
-            let failed = |error| Error::io("lock", &segment.path, error);
-            if !file.try_lock_segment().map_err(failed)? {
+            let io_error = |error| Error::io("lock", &segment.path, error);
+            if !file.try_lock_segment().map_err(io_error)? {
                 if !wait {
                     return Err(Error::Locked { path: segment.path.clone() });
                 }
-                file.lock_segment().map_err(failed)?;
+                file.lock_segment().map_err(io_error)?;
                 // The previous lock holder may have changed the WAL in the meantime, so list the segments again.
                 listings = 0;
                 continue 'listing;
@@ -371,11 +371,12 @@ struct Replay<'a> {
     at: &'a SnapshotMark,
     torn_end: TornTailPolicy,
     /// The store's applied index, and the maximum bytes of applied entries' data to keep for followers.
-    known: (u64, usize),
+    applied_limit: (u64, usize),
     /// Number of leading entries whose data was dropped.
     stripped: usize,
-    /// Total size of the data that is still held for applied entries, which are the entries up to index `known.0`.
-    known_bytes: usize,
+    /// Total size of the data that is still held for applied entries, which are the entries up to index
+    /// `applied_limit.0`.
+    applied_bytes: usize,
     matched: bool,
     /// Term of the entry at the mark's index, if it was read.
     term_at_mark: Option<u64>,
@@ -384,20 +385,20 @@ struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    fn new(at: &'a SnapshotMark, torn_end: TornTailPolicy, known: (u64, usize)) -> Self {
+    fn new(at: &'a SnapshotMark, torn_end: TornTailPolicy, applied_limit: (u64, usize)) -> Self {
         let prev_entry = EntryId { index: at.index, term: at.term };
         let contents = Contents { prev_entry, ..Contents::default() };
         let stripped = 0;
-        let known_bytes = 0;
+        let applied_bytes = 0;
         let matched = false;
         let term_at_mark = None;
         let last_index = 0;
         Self {
             at,
             torn_end,
-            known,
+            applied_limit,
             stripped,
-            known_bytes,
+            applied_bytes,
             matched,
             term_at_mark,
             contents,
@@ -415,11 +416,11 @@ impl<'a> Replay<'a> {
         last: bool,
     ) -> Result<SegmentEnd, Error> {
         let path = &segment.path;
-        let failed = |error| Error::io("read", path, error);
+        let io_error = |error| Error::io("read", path, error);
         let damaged = |offset, damage| Error::Damaged { path: path.clone(), offset, damage };
-        let mut reader = SegmentReader::new(file, crc).map_err(failed)?;
+        let mut reader = SegmentReader::new(file, crc).map_err(io_error)?;
         let stop = loop {
-            match reader.next().map_err(failed)? {
+            match reader.next().map_err(io_error)? {
                 Step::Record { offset, record } => self.on_record(path, offset, record)?,
                 Step::End => break None,
                 Step::Bad { damage, torn } if torn && last => break Some(damage),
@@ -431,7 +432,7 @@ impl<'a> Replay<'a> {
         if !last {
             return Ok(end);
         }
-        match tail::classify(file, end.offset).map_err(failed)? {
+        match tail::classify(file, end.offset).map_err(io_error)? {
             Tail::Synced { later } => {
                 let first = Box::new(stop.unwrap_or(Damage::Zeros));
                 return Err(damaged(end.offset, Damage::BeforeSynced { first, later }));
@@ -473,13 +474,13 @@ impl<'a> Replay<'a> {
                 self.contents.snapshots.push(mark);
             }
             Record::Metadata(metadata) => {
-                let known = &mut self.contents.metadata;
-                if !known.is_empty() && *known != metadata {
+                let stored = &mut self.contents.metadata;
+                if !stored.is_empty() && *stored != metadata {
                     let damage = Damage::MetadataConflict;
                     return Err(Error::Damaged { path: path.into(), offset, damage });
                 }
                 // Copied, because a slice would keep the whole read buffer alive for as long as the log is open.
-                *known = Bytes::copy_from_slice(&metadata);
+                *stored = Bytes::copy_from_slice(&metadata);
             }
         }
         Ok(())
@@ -510,8 +511,8 @@ impl<'a> Replay<'a> {
         let index = entry.index;
         let bytes = entry.data.len();
         entries.push(entry);
-        if index <= self.known.0 {
-            self.known_bytes += bytes;
+        if index <= self.applied_limit.0 {
+            self.applied_bytes += bytes;
             self.strip_oldest();
         }
         Ok(())
@@ -521,17 +522,17 @@ impl<'a> Replay<'a> {
     fn truncate(&mut self, position: usize) {
         let entries = &mut self.contents.entries;
         let truncated = entries.iter().skip(position.max(self.stripped));
-        let known = truncated.take_while(|entry| entry.index <= self.known.0);
-        self.known_bytes -= known.map(|entry| entry.data.len()).sum::<usize>();
+        let applied = truncated.take_while(|entry| entry.index <= self.applied_limit.0);
+        self.applied_bytes -= applied.map(|entry| entry.data.len()).sum::<usize>();
         self.stripped = self.stripped.min(position);
         entries.truncate(position);
     }
 
     /// Drops the data of applied entries, oldest first, until the remainder fits the byte budget.
     fn strip_oldest(&mut self) {
-        while self.known_bytes > self.known.1 {
+        while self.applied_bytes > self.applied_limit.1 {
             let oldest = &mut self.contents.entries[self.stripped];
-            self.known_bytes -= oldest.data.len();
+            self.applied_bytes -= oldest.data.len();
             // Do not keep a slice, which would keep the whole read buffer alive.
             oldest.data = match oldest.kind {
                 EntryKind::Normal => Bytes::new(),
@@ -569,17 +570,17 @@ impl<'a> Replay<'a> {
 
 /// Saves a copy of the segment as `<name>.broken` and truncates the segment at `offset`.
 fn repair<D: Disk>(disk: &D, path: &Path, file: &D::File, offset: u64) -> Result<Repair, Error> {
-    let mut broken = path.as_os_str().to_owned();
-    broken.push(".broken");
-    let broken = PathBuf::from(broken);
-    let copied = disk.open(&broken, OpenMode::Create).and_then(|copy| copy_file(file, &copy));
-    copied.map_err(|error| Error::io("write", &broken, error))?;
+    let mut backup_path = path.as_os_str().to_owned();
+    backup_path.push(".broken");
+    let backup_path = PathBuf::from(backup_path);
+    let copied = disk.open(&backup_path, OpenMode::Create).and_then(|copy| copy_file(file, &copy));
+    copied.map_err(|error| Error::io("write", &backup_path, error))?;
     if let Some(dir) = path.parent() {
         disk.sync_dir(dir).map_err(|error| Error::io("sync", dir, error))?;
     }
-    let cut = file.set_len(offset).and_then(|()| file.sync_data());
-    cut.map_err(|error| Error::io("cut", path, error))?;
-    Ok(Repair { path: path.into(), broken, offset })
+    let truncated = file.set_len(offset).and_then(|()| file.sync_data());
+    truncated.map_err(|error| Error::io("cut", path, error))?;
+    Ok(Repair { path: path.into(), broken: backup_path, offset })
 }
 
 fn copy_file(from: &impl DiskFile, to: &impl DiskFile) -> io::Result<()> {

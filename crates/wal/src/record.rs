@@ -185,20 +185,20 @@ pub(crate) struct Envelope {
 
 /// Parses the record envelope from a frame's body, which is the record plus padding.
 pub(crate) fn parse_envelope(frame: Frame, body: &[u8]) -> Result<Envelope, Damage> {
-    let broken = Damage::Encoding { what: "record" };
+    let malformed = Damage::Encoding { what: "record" };
     let record = frame.record as usize;
     if body[record..].iter().any(|&byte| byte != 0) {
         return Err(Damage::Frame { header: frame.header });
     }
     let mut rest = FieldReader(&body[..record]);
-    let kind = rest.field(0x08).ok_or_else(|| broken.clone())?;
-    let crc = rest.field(0x10).ok_or_else(|| broken.clone())?;
-    let crc = u32::try_from(crc).map_err(|_| broken.clone())?;
+    let kind = rest.field(0x08).ok_or_else(|| malformed.clone())?;
+    let crc = rest.field(0x10).ok_or_else(|| malformed.clone())?;
+    let crc = u32::try_from(crc).map_err(|_| malformed.clone())?;
     let data =
-        if rest.0.is_empty() { 0 } else { rest.field(0x1a).ok_or_else(|| broken.clone())? };
+        if rest.0.is_empty() { 0 } else { rest.field(0x1a).ok_or_else(|| malformed.clone())? };
     // The payload must extend to the end of the record.
     if data != rest.0.len() as u64 {
-        return Err(broken);
+        return Err(malformed);
     }
     Ok(Envelope { kind, crc, data: record - data as usize..record })
 }
@@ -234,11 +234,11 @@ fn entry_fields(data: &Bytes) -> Option<Entry> {
     let term = rest.field(0x10)?;
     let index = rest.field(0x18)?;
     let length = if rest.0.is_empty() { 0 } else { rest.field(0x22)? };
-    let fits = length == rest.0.len() as u64;
+    let is_exact_length = length == rest.0.len() as u64;
     // A configuration change always has data. A record that looks like one without data is a hard state with a corrupt
     // record type.
-    let plausible = term > 0 && index > 0 && (length > 0 || kind == EntryKind::Normal);
-    (fits && plausible).then(|| Entry {
+    let is_plausible = term > 0 && index > 0 && (length > 0 || kind == EntryKind::Normal);
+    (is_exact_length && is_plausible).then(|| Entry {
         term,
         index,
         kind,
@@ -261,12 +261,12 @@ fn state_fields(data: &[u8]) -> Option<HardState> {
 }
 
 pub(crate) fn decode_snapshot(data: &Bytes) -> Result<SnapshotMark, Damage> {
-    let broken = Damage::Encoding { what: "snapshot record" };
-    let message = walpb::Snapshot::decode(data.as_ref()).map_err(|_| broken.clone())?;
+    let malformed = Damage::Encoding { what: "snapshot record" };
+    let message = walpb::Snapshot::decode(data.as_ref()).map_err(|_| malformed.clone())?;
     match (message.index, message.term) {
         (Some(index), Some(term)) => {
             Ok(SnapshotMark { index, term, conf_state: message.conf_state })
         }
-        _ => Err(broken),
+        _ => Err(malformed),
     }
 }

@@ -128,14 +128,14 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
                 Ok(frame) => frame,
                 Err(step) => return Ok(step),
             };
-            let whole = HEADER_BYTES + frame.body_len() as usize;
-            self.fill(whole)?;
-            match self.decode(frame, self.at + HEADER_BYTES..self.at + whole) {
+            let frame_len = HEADER_BYTES + frame.body_len() as usize;
+            self.fill(frame_len)?;
+            match self.decode(frame, self.at + HEADER_BYTES..self.at + frame_len) {
                 Ok((crc, record)) => {
                     let offset = self.offset;
                     self.crc = Some(crc);
-                    self.at += whole;
-                    self.offset += whole as u64;
+                    self.at += frame_len;
+                    self.offset += frame_len as u64;
                     self.records += 1;
                     if let Some(record) = record {
                         return Ok(Step::Record { offset, record });
@@ -160,8 +160,8 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
             let no_header = Step::Bad { damage: Damage::NoHeader, torn: false };
             return Ok(Err(if in_header { no_header } else { Step::End }));
         }
-        let left = self.size - self.offset - HEADER_BYTES as u64;
-        Ok(if frame.body_len() > left { Err(past_end) } else { Ok(frame) })
+        let remaining = self.size - self.offset - HEADER_BYTES as u64;
+        Ok(if frame.body_len() > remaining { Err(past_end) } else { Ok(frame) })
     }
 
     /// Validates and decodes the frame whose body occupies the range `body` of the chunk. Returns the updated checksum
@@ -212,17 +212,17 @@ impl<'a, F: DiskFile> SegmentReader<'a, F> {
         Ok((computed, Some(record)))
     }
 
-    /// Reads until `chunk[at..]` holds at least `need` bytes or the file ends.
-    fn fill(&mut self, need: usize) -> io::Result<()> {
-        let have = self.chunk.len() - self.at;
-        if have >= need {
+    /// Reads until `chunk[at..]` holds at least `needed` bytes or the file ends.
+    fn fill(&mut self, needed: usize) -> io::Result<()> {
+        let buffered = self.chunk.len() - self.at;
+        if buffered >= needed {
             return Ok(());
         }
-        let left = usize::try_from(self.size - self.offset).unwrap_or(usize::MAX);
-        let mut chunk = vec![0; left.min(need.max(CHUNK_BYTES))];
-        chunk[..have].copy_from_slice(&self.chunk[self.at..]);
-        let read = self.file.read_at(self.offset + have as u64, &mut chunk[have..])?;
-        chunk.truncate(have + read);
+        let remaining = usize::try_from(self.size - self.offset).unwrap_or(usize::MAX);
+        let mut chunk = vec![0; remaining.min(needed.max(CHUNK_BYTES))];
+        chunk[..buffered].copy_from_slice(&self.chunk[self.at..]);
+        let read = self.file.read_at(self.offset + buffered as u64, &mut chunk[buffered..])?;
+        chunk.truncate(buffered + read);
         self.chunk = chunk.into();
         self.at = 0;
         Ok(())

@@ -90,8 +90,9 @@ impl Overwrites {
 
     /// Whether the entry record at `position`, which has raft index `index`, is never overwritten by a later record.
     fn survives(&self, position: u64, index: u64) -> bool {
-        let later = self.positions.partition_point(|(place, _)| *place <= position);
-        self.positions.get(later).is_none_or(|(_, first)| index < *first)
+        let next_overwrite =
+            self.positions.partition_point(|(record_position, _)| *record_position <= position);
+        self.positions.get(next_overwrite).is_none_or(|(_, first)| index < *first)
     }
 }
 
@@ -104,11 +105,11 @@ fn for_each_record<D: Disk>(
     let mut crc = None;
     for (position, name) in names.iter().enumerate() {
         let path = name.path(dir);
-        let failed = |error| Error::io("read", &path, error);
-        let file = disk.open(&path, OpenMode::Read).map_err(failed)?;
-        let mut reader = SegmentReader::new(&file, crc).map_err(failed)?;
+        let io_error = |error| Error::io("read", &path, error);
+        let file = disk.open(&path, OpenMode::Read).map_err(io_error)?;
+        let mut reader = SegmentReader::new(&file, crc).map_err(io_error)?;
         loop {
-            match reader.next().map_err(failed)? {
+            match reader.next().map_err(io_error)? {
                 Step::Record { record, .. } => {
                     if visit(record).is_break() {
                         return Ok(());

@@ -44,8 +44,8 @@ pub(crate) fn classify(file: &impl DiskFile, end: u64) -> io::Result<Tail> {
     if bytes.is_empty() {
         return Ok(Tail::Zeros);
     }
-    let write = phase_at_break(&bytes, file.size()? - end);
-    let later = find_synced_record(&bytes, write).map(|at| Tail::Synced { later: end + at as u64 });
+    let phase = phase_at_break(&bytes, file.size()? - end);
+    let later = find_synced_record(&bytes, phase).map(|at| Tail::Synced { later: end + at as u64 });
     Ok(later.unwrap_or(Tail::Unsynced))
 }
 
@@ -73,39 +73,39 @@ fn read_rest(file: &impl DiskFile, end: u64) -> io::Result<Vec<u8>> {
 /// Returns whether `bytes` is all zeros. Compares whole blocks for speed, because each startup scans up to 60 MB of
 /// zeros in the last segment.
 fn is_zeros(bytes: &[u8]) -> bool {
-    bytes.chunks(4096).all(|some| *some == [0; 4096][..some.len()])
+    bytes.chunks(4096).all(|chunk| *chunk == [0; 4096][..chunk.len()])
 }
 
-/// Returns the phase in which to start matching the records after the broken frame at the start of `bytes`. `left` is
-/// the remaining length of the file.
-fn phase_at_break(bytes: &[u8], left: u64) -> WritePhase {
+/// Returns the phase in which to start matching the records after the broken frame at the start of `bytes`. `remaining`
+/// is the remaining length of the file.
+fn phase_at_break(bytes: &[u8], remaining: u64) -> WritePhase {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return WritePhase::Complete };
     let frame = Frame::parse(u64::from_le_bytes(*header));
-    let fits = frame.is_valid() && HEADER_BYTES as u64 + frame.body_len() <= left;
+    let fits = frame.is_valid() && HEADER_BYTES as u64 + frame.body_len() <= remaining;
     if frame.header == 0 || fits { WritePhase::States } else { WritePhase::Complete }
 }
 
 /// Returns the offset of the first record that cannot belong to the last, unsynced write.
-fn find_synced_record(bytes: &[u8], mut write: WritePhase) -> Option<usize> {
+fn find_synced_record(bytes: &[u8], mut phase: WritePhase) -> Option<usize> {
     let mut at = 0;
     while at < bytes.len() {
-        let mut alone = true;
+        let mut is_single = true;
         if let Some(mut record) = CandidateRecord::parse_at(bytes, at) {
             while let Some(next) = record.next_chained(bytes) {
-                if alone && !write.try_advance(record.kind) {
+                if is_single && !phase.try_advance(record.kind) {
                     return Some(record.start);
                 }
-                if !write.try_advance(next.kind) {
+                if !phase.try_advance(next.kind) {
                     return Some(next.start);
                 }
-                alone = false;
+                is_single = false;
                 record = next;
             }
-            if !alone {
+            if !is_single {
                 at = record.end;
             }
         }
-        if alone {
+        if is_single {
             at += HEADER_BYTES;
         }
     }
@@ -131,9 +131,10 @@ impl CandidateRecord {
         }
         let body = &bytes[HEADER_BYTES..end as usize];
         let envelope = record::parse_envelope(frame, body).ok()?;
-        let known = [record::ENTRY, record::STATE, record::SNAPSHOT].contains(&envelope.kind);
+        let is_known_kind =
+            [record::ENTRY, record::STATE, record::SNAPSHOT].contains(&envelope.kind);
         let data = start + HEADER_BYTES;
-        known.then(|| Self {
+        is_known_kind.then(|| Self {
             kind: envelope.kind,
             crc: envelope.crc,
             start,
@@ -175,8 +176,8 @@ mod tests {
     use super::*;
 
     fn fits(kinds: &[u64]) -> bool {
-        let mut write = WritePhase::States;
-        kinds.iter().all(|&kind| write.try_advance(kind))
+        let mut phase = WritePhase::States;
+        kinds.iter().all(|&kind| phase.try_advance(kind))
     }
 
     #[test]

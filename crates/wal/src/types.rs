@@ -65,17 +65,17 @@ pub struct IoTimes {
 }
 
 impl IoTimes {
-    /// Runs `work`, and records its duration if it succeeds.
+    /// Runs `operation`, and records its duration if it succeeds.
     pub(crate) fn measure<T>(
         times: &mut Vec<Duration>,
-        work: impl FnOnce() -> io::Result<T>,
+        operation: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
         let started = Instant::now();
-        let done = work()?;
+        let output = operation()?;
         if times.len() < TIMES_MAX {
             times.push(started.elapsed());
         }
-        Ok(done)
+        Ok(output)
     }
 }
 

@@ -199,7 +199,7 @@ impl<D: Disk> Wal<D> {
             self.state = *state;
         }
         self.finish_save(sync)?;
-        assert!(!sync || self.is_synced(), "a save that promises something ends with a sync");
+        assert!(!sync || self.is_synced(), "the WAL is synced after a save that requires a sync");
         Ok(())
     }
 
@@ -213,13 +213,17 @@ impl<D: Disk> Wal<D> {
     /// # Panics
     /// If a mark above index 0 has no conf state: etcd would refuse to write it.
     pub fn save_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), Error> {
-        assert!(mark.index == 0 || mark.conf_state.is_some(), "mark {} has no members", mark.index);
+        assert!(
+            mark.index == 0 || mark.conf_state.is_some(),
+            "snapshot mark {} has no conf state",
+            mark.index
+        );
         self.check_usable()?;
         self.encoder.snapshot(mark);
         self.last_index = self.last_index.max(mark.index);
         // As in etcd, starting a new segment is left to the next save.
         self.poison_on_error(Self::write_and_sync)?;
-        assert!(self.is_synced(), "only durable marks allow the removal of segments");
+        assert!(self.is_synced(), "the WAL is synced before segments are removed");
         self.marks.push(mark.index);
         self.update_needed();
         Ok(())
@@ -242,9 +246,12 @@ impl<D: Disk> Wal<D> {
         }
         let needed = self.segments.iter().rposition(|segment| segment.name.index <= mark);
         let obsolete: Vec<_> = self.segments.drain(..needed.unwrap_or(0)).collect();
-        let first = self.segments.front().expect("the last segment stays").name.index;
-        assert!(obsolete.is_empty() || first <= mark, "the log still has the entries after {mark}");
-        self.marks.retain(|&known| known >= mark);
+        let first = self.segments.front().expect("the last segment is never removed").name.index;
+        assert!(
+            obsolete.is_empty() || first <= mark,
+            "the entries after index {mark} are retained"
+        );
+        self.marks.retain(|&existing| existing >= mark);
         let removed: Vec<_> = obsolete.iter().map(|segment| segment.path.clone()).collect();
         if !obsolete.is_empty() {
             self.removal.start(&self.disk, self.dir.clone(), obsolete, &self.options)?;
@@ -373,10 +380,13 @@ impl<D: Disk> Wal<D> {
         for entry in entries {
             let index = entry.index;
             let last = self.last_index;
-            assert!(index == last + 1 && entry.term > 0, "entry {index} of {entry:?} after {last}");
+            assert!(
+                index == last + 1 && entry.term > 0,
+                "entry {index} must follow {last} and have a term: {entry:?}"
+            );
             assert!(
                 entry.kind == EntryKind::Normal || !entry.data.is_empty(),
-                "entry {index} changes the configuration without saying how"
+                "conf change entry {index} has no data"
             );
             self.encoder.entry(entry);
             self.last_index = index;
@@ -397,12 +407,12 @@ impl<D: Disk> Wal<D> {
         &mut self,
         step: impl FnOnce(&mut Self) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let done = step(self);
-        if done.is_err() {
+        let result = step(self);
+        if result.is_err() {
             self.poisoned = true;
             self.truncate_unsynced();
         }
-        done
+        result
     }
 
     /// Truncates the unsynced bytes. After a failed fsync, the kernel may still serve those bytes from its cache and
@@ -416,14 +426,14 @@ impl<D: Disk> Wal<D> {
     }
 
     fn finish_save(&mut self, sync: bool) -> Result<(), Error> {
-        let waiting = self.encoder.buf.len();
-        if self.end + waiting as u64 >= self.space {
+        let buffered = self.encoder.buf.len();
+        if self.end + buffered as u64 >= self.space {
             self.poison_on_error(Self::cut)?;
             self.start_reserving_next();
             Ok(())
         } else if sync {
             self.poison_on_error(Self::write_and_sync)
-        } else if waiting > UNSYNCED_BYTES_MAX {
+        } else if buffered > UNSYNCED_BYTES_MAX {
             self.poison_on_error(Self::write)
         } else {
             Ok(())
@@ -481,11 +491,12 @@ impl<D: Disk> Wal<D> {
         if waited.is_err() || !self.next.is_ready() {
             self.next.reserve(&self.disk, self.dir.join(NEXT_NAME), &self.options)?;
         }
-        let ReservedSegment { file: next, space } = self.next.take().expect("just reserved");
+        let ReservedSegment { file: next, space } =
+            self.next.take().expect("the next segment was just reserved");
         assert!(self.is_synced(), "a segment is durable before the next one begins");
         debug_assert_eq!(
             self.durable_commit, self.state.commit,
-            "the new segment repeats a durable state"
+            "the hard state copied to the new segment is durable"
         );
         let tail = self.segments.back().expect("a log has a segment");
         let name = SegmentName { seq: tail.name.seq + 1, index: self.last_index + 1 };

@@ -117,13 +117,13 @@ impl Node {
         }
         let log = &self.raw.raft.raft_log;
         let state = self.raw.raft.state;
-        let own = (log.last_term(), log.last_index());
-        let theirs = (message.log_term, message.index);
-        let is_better = match self.may_campaign_early() || state != StateRole::Follower {
-            true => (own, Reverse(self.config.id)) > (theirs, Reverse(message.from)),
-            false => own > theirs,
+        let local_log = (log.last_term(), log.last_index());
+        let candidate_log = (message.log_term, message.index);
+        let is_local_better = match self.may_campaign_early() || state != StateRole::Follower {
+            true => (local_log, Reverse(self.config.id)) > (candidate_log, Reverse(message.from)),
+            false => local_log > candidate_log,
         };
-        if !is_better {
+        if !is_local_better {
             self.failover.search =
                 Some(LeaderSearch { supported_candidate: message.from, ..search });
             if state == StateRole::PreCandidate {
@@ -139,7 +139,7 @@ impl Node {
             StateRole::Candidate | StateRole::Leader => {}
         }
         // Raft itself rejects a candidate with a shorter log, and includes the commit index in the rejection.
-        own > theirs || self.raw.raft.state == StateRole::Follower
+        local_log > candidate_log || self.raw.raft.state == StateRole::Follower
     }
 
     /// Returns whether to ignore a pre-vote request from `rival`. A candidate that loses an election cannot tell a
@@ -204,11 +204,11 @@ impl Node {
             || self.failover.ticks.is_some_and(|ticks| 2 * ticks >= self.config.election_ticks)
     }
 
-    /// Whether the voters that are up still form a quorum if `refusing` of them vote no.
-    fn is_quorum_without(&self, refusing: usize) -> bool {
+    /// Whether the voters that are up still form a quorum if `rejections` of them vote no.
+    fn is_quorum_without(&self, rejections: usize) -> bool {
         let voters = self.raw.raft.prs().conf().voters().ids();
-        let up = voters.iter().filter(|id| !self.failover.down.contains_key(id)).count();
-        up.saturating_sub(refusing) > voters.len() / 2
+        let reachable = voters.iter().filter(|id| !self.failover.down.contains_key(id)).count();
+        reachable.saturating_sub(rejections) > voters.len() / 2
     }
 
     /// Starts a campaign with a pre-vote, even if `--pre-vote` is off, because the leader may be alive.

@@ -46,10 +46,10 @@ impl FlowLimits {
     pub(crate) fn window(&self, messages: usize, bytes: usize) -> usize {
         /// A large window is resized in steps, because resizing may copy its buffer.
         const STEP: usize = 16;
-        let more =
+        let extra =
             (self.bytes.saturating_sub(bytes) as u64).div_ceil(self.message_bytes.max(1)) as usize;
-        let window = messages + more;
-        (if more > STEP { window - window % STEP } else { window }).min(self.messages)
+        let window = messages + extra;
+        (if extra > STEP { window - window % STEP } else { window }).min(self.messages)
     }
 }
 
@@ -156,8 +156,8 @@ impl Flow {
 impl InFlight {
     /// Returns the bytes that count against the window: those in flight, plus recently lost ones.
     fn counted_bytes(&mut self, limits: FlowLimits) -> usize {
-        let least = MESSAGES_AFTER_LOSS.saturating_mul(limits.message_bytes.max(1) as usize);
-        self.lost_bytes = self.lost_bytes.min(limits.bytes.saturating_sub(least));
+        let min_window = MESSAGES_AFTER_LOSS.saturating_mul(limits.message_bytes.max(1) as usize);
+        self.lost_bytes = self.lost_bytes.min(limits.bytes.saturating_sub(min_window));
         self.bytes + self.lost_bytes
     }
 
@@ -193,7 +193,8 @@ impl Node {
     pub(crate) fn resume_replication(&mut self) {
         let raft = &mut self.raw.raft;
         for peer in self.flow.adjust(raft.raft_log.last_index(), raft.mut_prs()) {
-            let next = |raft: &raft::Raft<_>| raft.prs().get(peer).map(|of| of.next_idx);
+            let next =
+                |raft: &raft::Raft<_>| raft.prs().get(peer).map(|progress| progress.next_idx);
             loop {
                 let before = next(raft);
                 raft.send_append(peer);
@@ -211,10 +212,11 @@ impl Node {
         let peer = response.from;
         let queued = self.raw.raft.msgs.len();
         let progress = self.raw.raft.prs().get(peer);
-        let is_probed = progress.is_some_and(|of| of.state == ProgressState::Probe && of.paused);
+        let is_paused_probe = progress
+            .is_some_and(|progress| progress.state == ProgressState::Probe && progress.paused);
         let stepped = self.raw.step(response);
         let messages = &mut self.raw.raft.msgs;
-        if is_probed
+        if is_paused_probe
             && messages.get(queued).is_some_and(|new| new.get_msg_type() == MessageType::MsgAppend)
             && !self.flow.reprobed.insert(peer)
         {

@@ -60,21 +60,21 @@ pub(crate) struct Forwarded {
 struct DedupWindow {
     boot_id: (u64, u64),
     /// All numbers up to this one count as received.
-    upto: u64,
-    later: BTreeSet<u64>,
+    contiguous_up_to: u64,
+    out_of_order: BTreeSet<u64>,
 }
 
 impl DedupWindow {
     /// Records `number`. Returns false if it is a duplicate.
     fn insert(&mut self, number: u64) -> bool {
-        if number <= self.upto || !self.later.insert(number) {
+        if number <= self.contiguous_up_to || !self.out_of_order.insert(number) {
             return false;
         }
-        while let Some(first) = self.later.first().copied()
-            && (first == self.upto + 1 || self.later.len() > REORDER_WINDOW)
+        while let Some(first) = self.out_of_order.first().copied()
+            && (first == self.contiguous_up_to + 1 || self.out_of_order.len() > REORDER_WINDOW)
         {
-            self.later.pop_first();
-            self.upto = first;
+            self.out_of_order.pop_first();
+            self.contiguous_up_to = first;
         }
         true
     }
@@ -135,15 +135,16 @@ impl Node {
         if term != self.term() || !self.is_leader() {
             return false;
         }
-        let Forwarded { term: known, senders, .. } = &mut self.forwarded;
-        if std::mem::replace(known, term) != term {
+        let Forwarded { term: known_term, senders, .. } = &mut self.forwarded;
+        if std::mem::replace(known_term, term) != term {
             senders.clear();
         }
         let start = (proposal.from, proposal.commit);
         let at = senders.iter().position(|sender| sender.boot_id == start);
-        let known = at.and_then(|at| senders.remove(at));
-        senders
-            .push_front(known.unwrap_or(DedupWindow { boot_id: start, ..DedupWindow::default() }));
+        let existing = at.and_then(|at| senders.remove(at));
+        senders.push_front(
+            existing.unwrap_or(DedupWindow { boot_id: start, ..DedupWindow::default() }),
+        );
         senders.truncate(SENDERS_MAX);
         senders[0].insert(proposal.index)
     }
@@ -156,9 +157,9 @@ mod tests {
     #[test]
     fn each_number_is_taken_once_in_any_order_with_bounded_memory() {
         let mut sender = DedupWindow::default();
-        let taken = [2, 1, 2, 1, 4, 0].map(|number| sender.insert(number));
-        assert_eq!(taken, [true, true, false, false, true, false]);
+        let accepted = [2, 1, 2, 1, 4, 0].map(|number| sender.insert(number));
+        assert_eq!(accepted, [true, true, false, false, true, false]);
         assert!((5..5 + REORDER_WINDOW as u64).all(|number| sender.insert(number)));
-        assert!(!sender.insert(3) && !sender.insert(4) && sender.later.is_empty());
+        assert!(!sender.insert(3) && !sender.insert(4) && sender.out_of_order.is_empty());
     }
 }

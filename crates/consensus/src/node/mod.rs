@@ -80,9 +80,9 @@ pub(crate) struct Acknowledgement {
 /// Returns the acknowledgement that `message` carries, if it is a successful append response.
 pub(crate) fn acknowledgement(message: &eraftpb::Message) -> Option<Acknowledgement> {
     let eraftpb::Message { to, term, index, .. } = *message;
-    let is_one =
+    let is_ack =
         message.get_msg_type() == eraftpb::MessageType::MsgAppendResponse && !message.reject;
-    is_one.then_some(Acknowledgement { to, term, index })
+    is_ack.then_some(Acknowledgement { to, term, index })
 }
 
 /// A member, and a term in which it was the leader.
@@ -297,8 +297,8 @@ impl Node {
             }
             _ => {}
         }
-        let led = self.is_leader();
-        let binds = self.config.fast_failover;
+        let was_leader = self.is_leader();
+        let binds_proposals = self.config.fast_failover;
         let only_commits = kind == Type::MsgApp
             && message.entries.is_empty()
             && message.commit > self.raw.raft.raft_log.committed;
@@ -309,7 +309,7 @@ impl Node {
         if only_commits {
             self.drop_duplicate_ack();
         }
-        if binds && !led && self.is_leader() {
+        if binds_proposals && !was_leader && self.is_leader() {
             // Send a heartbeat now, so that the followers learn that this leader supports bound proposals before they
             // forward any proposal.
             self.raw.ping();
@@ -508,12 +508,12 @@ impl Node {
             return Vec::new();
         }
         let progress = self.raw.raft.prs();
-        let peer = |(id, of): (&u64, &raft::Progress)| PeerProgress {
+        let peer = |(id, peer_progress): (&u64, &raft::Progress)| PeerProgress {
             id: *id,
-            matched: of.matched,
-            recent_active: of.recent_active || *id == self.config.id,
+            matched: peer_progress.matched,
+            recent_active: peer_progress.recent_active || *id == self.config.id,
             is_learner: progress.conf().learners().contains(id),
-            pending_snapshot: of.pending_snapshot,
+            pending_snapshot: peer_progress.pending_snapshot,
         };
         let mut peers: Vec<PeerProgress> = progress.iter().map(peer).collect();
         peers.sort_unstable_by_key(|peer| peer.id);
@@ -606,7 +606,7 @@ impl Node {
     }
 
     /// Like [`Self::is_unsynced`], but ignores appends that contain only a commit index.
-    fn has_promises_unsynced(&self) -> bool {
+    fn has_unsynced_promises(&self) -> bool {
         let raft = &self.raw.raft;
         self.unsynced.iter().any(|append| append.blocks_messages || append.has_entries)
             || !raft.raft_log.unstable_entries().is_empty()
@@ -625,7 +625,7 @@ impl Node {
             self.is_unsynced()
         } else {
             self.appended_term_vote != (raft.term, raft.vote)
-                || self.unsynced.iter().any(|own| own.blocks_messages)
+                || self.unsynced.iter().any(|append| append.blocks_messages)
         };
         !self.is_installing() && !waits_for_disk
     }
@@ -642,8 +642,8 @@ impl Node {
             return false;
         }
         if self.unsynced.iter().any(|append| append.blocks_messages) {
-            let most = VOTER_SYNC_ELECTION_TIMEOUTS * self.config.election_ticks;
-            self.vote_sync_ticks = most.min(ticks + 1);
+            let max_ticks = VOTER_SYNC_ELECTION_TIMEOUTS * self.config.election_ticks;
+            self.vote_sync_ticks = max_ticks.min(ticks + 1);
             return true;
         }
         let waits_for_voters = ticks > 0 && self.raw.raft.state == StateRole::Candidate;
@@ -670,8 +670,8 @@ impl Node {
         let raft = &mut self.raw.raft;
         if let Some(seed) = self.config.seed {
             let ticks = self.config.election_ticks;
-            let more = mix_hash([seed, raft.id, raft.term]) as usize % ticks;
-            raft.set_randomized_election_timeout(self.config.min_election_ticks() + more);
+            let jitter = mix_hash([seed, raft.id, raft.term]) as usize % ticks;
+            raft.set_randomized_election_timeout(self.config.min_election_ticks() + jitter);
         }
         if raft.state == StateRole::Leader {
             self.reads.set_leader_term(raft.term);
@@ -723,7 +723,7 @@ impl Node {
             commit: self.commit(),
             commit_term: self.term_of(self.commit()).unwrap_or_default(),
             is_installing: self.is_installing(),
-            is_unsynced: self.has_promises_unsynced(),
+            is_unsynced: self.has_unsynced_promises(),
         }
     }
 }

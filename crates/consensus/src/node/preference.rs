@@ -33,12 +33,12 @@ pub(crate) struct Preference {
 
 impl Node {
     /// Records whether the heartbeat response from `peer` says that it avoids leadership.
-    pub(super) fn record_peer_preference(&mut self, peer: u64, avoids: bool) {
-        if !avoids {
-            let Preference { avoiding, responded: answered, .. } = &mut self.preference;
+    pub(super) fn record_peer_preference(&mut self, peer: u64, avoids_leadership: bool) {
+        if !avoids_leadership {
+            let Preference { avoiding, responded, .. } = &mut self.preference;
             avoiding.remove(&peer);
-            if self.config.avoids_leadership && !answered.contains(&peer) {
-                answered.push(peer);
+            if self.config.avoids_leadership && !responded.contains(&peer) {
+                responded.push(peer);
             }
         } else if self.raw.raft.prs().get(peer).is_some() {
             self.preference.avoiding.insert(peer);
@@ -55,17 +55,17 @@ impl Node {
         others
     }
 
-    /// Returns the target for a leadership transfer. This is `chosen`, unless `chosen` avoids leadership and another
-    /// connected voter does not. `is_connected` tells whether a member is reachable.
-    pub fn successor(&self, chosen: u64, is_connected: impl Fn(u64) -> bool) -> u64 {
-        let fits = |peer: &PeerProgress| {
+    /// Returns the target for a leadership transfer. This is `preferred`, unless `preferred` avoids leadership and
+    /// another connected voter does not. `is_connected` tells whether a member is reachable.
+    pub fn successor(&self, preferred: u64, is_connected: impl Fn(u64) -> bool) -> u64 {
+        let is_eligible = |peer: &PeerProgress| {
             peer.id != self.config.id
                 && !peer.is_learner
                 && self.is_willing(peer.id)
                 && is_connected(peer.id)
         };
-        let best = self.peers().into_iter().filter(fits).max_by_key(|peer| peer.matched);
-        best.filter(|_| !self.is_willing(chosen)).map_or(chosen, |peer| peer.id)
+        let best = self.peers().into_iter().filter(is_eligible).max_by_key(|peer| peer.matched);
+        best.filter(|_| !self.is_willing(preferred)).map_or(preferred, |peer| peer.id)
     }
 
     pub(super) fn is_willing(&self, peer: u64) -> bool {
@@ -75,7 +75,7 @@ impl Node {
     /// Transfers leadership away from a leader that avoids it. The leader first waits one election timeout to learn
     /// which members are willing.
     pub(super) fn tick_preference(&mut self) {
-        let answered = std::mem::take(&mut self.preference.responded);
+        let responded = std::mem::take(&mut self.preference.responded);
         if !self.config.avoids_leadership || !self.is_leader() {
             self.preference.ticks_as_leader = 0;
             self.preference.backoff_ticks = 0;
@@ -97,12 +97,12 @@ impl Node {
         {
             return;
         }
-        let fits = |peer: &PeerProgress| {
-            answered.contains(&peer.id)
+        let is_eligible = |peer: &PeerProgress| {
+            responded.contains(&peer.id)
                 && peer.matched >= commit
                 && !(is_recent && peer.id == predecessor.leader)
         };
-        if let Some(peer) = self.successors().into_iter().find(fits) {
+        if let Some(peer) = self.successors().into_iter().find(is_eligible) {
             tracing::info!(
                 "transferee-member-id" = %format!("{:x}", peer.id),
                 "this member avoids the leadership, and another one can lead"

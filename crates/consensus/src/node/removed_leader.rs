@@ -33,9 +33,10 @@ impl Node {
     /// Called when this leader has applied its own removal.
     pub(crate) fn step_down_after_removal(&mut self) {
         let commit = self.commit();
-        let has_all =
+        let is_caught_up =
             |peer: &crate::PeerProgress| peer.id != self.config.id && peer.matched >= commit;
-        let peers = self.peers().iter().filter(|peer| has_all(peer)).map(|peer| peer.id).collect();
+        let peers =
+            self.peers().iter().filter(|peer| is_caught_up(peer)).map(|peer| peer.id).collect();
         self.step_down();
         self.own_removal = Some(RemovedLeader { term: self.term(), peers });
         self.send_commit_index();
@@ -53,9 +54,9 @@ impl Node {
     /// receiver's term, so later rejections would be just as stale.
     pub(crate) fn accept_stale_rejection(&self, response: &mut Message) {
         let log = &self.raw.raft.raft_log;
-        let commits_more = response.commit > log.committed
+        let advances_commit = response.commit > log.committed
             && self.term_of(response.commit) == Some(response.commit_term);
-        if response.reject && commits_more {
+        if response.reject && advances_commit {
             response.term = response.term.max(self.term());
         }
     }
@@ -63,19 +64,19 @@ impl Node {
     /// Sends the commit index to the caught-up peers, acting as leader of the term in which the local member was
     /// removed.
     pub(crate) fn send_commit_index(&mut self) {
-        let is_over = |removal: &mut RemovedLeader| {
+        let has_expired = |removal: &mut RemovedLeader| {
             removal.term != self.raw.raft.term || self.raw.raft.leader_id != raft::INVALID_ID
         };
-        self.own_removal.take_if(is_over);
+        self.own_removal.take_if(has_expired);
         let index = self.commit();
-        let own = self.config.id;
+        let local_id = self.config.id;
         let (Some(removal), Some(log_term)) = (&self.own_removal, self.term_of(index)) else {
             return;
         };
         for peer in &removal.peers {
             let mut message = Message::default();
             message.set_msg_type(MessageType::MsgAppend);
-            message.from = own;
+            message.from = local_id;
             message.to = *peer;
             message.term = removal.term;
             message.index = index;

@@ -37,7 +37,7 @@ impl Node {
     }
 
     pub(super) fn free_replicated_entries(&mut self, applied: u64) {
-        let upto = self.replicated_index().min(applied).min(self.stored.unwrap_or(applied));
-        self.raw.mut_store().trim_to_bytes(upto, KEEP_BYTES_MIN);
+        let up_to = self.replicated_index().min(applied).min(self.stored.unwrap_or(applied));
+        self.raw.mut_store().trim_to_bytes(up_to, KEEP_BYTES_MIN);
     }
 }

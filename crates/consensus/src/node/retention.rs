@@ -27,7 +27,7 @@ const HOLD_LIMIT_TTL: Duration = Duration::from_secs(600);
 /// The entries retained for a follower that is receiving a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SnapshotHold {
-    held: RetainedEntries,
+    retained: RetainedEntries,
     since: Duration,
     until: Duration,
     /// How long the entries are retained while the follower makes no progress.
@@ -75,43 +75,46 @@ impl Node {
         let now = self.now;
         let progress = self.raw.raft.prs();
         // Stop retaining entries for followers that have left the cluster, or that were not sent a snapshot after all.
-        let waits = |peer: u64, until: Duration| {
-            progress.get(peer).is_some_and(|of| of.pending_snapshot != 0 || now < until)
+        let is_waiting = |peer: u64, until: Duration| {
+            progress
+                .get(peer)
+                .is_some_and(|peer_progress| peer_progress.pending_snapshot != 0 || now < until)
         };
-        self.snapshot_holds.retain(|peer, hold| waits(*peer, hold.until + HOLD_LIMIT_TTL));
+        self.snapshot_holds.retain(|peer, hold| is_waiting(*peer, hold.until + HOLD_LIMIT_TTL));
         let followers =
             progress.iter().filter(|(id, _)| self.is_leader() && **id != self.config.id);
         // A new leader knows nothing about a silent follower, except what the previous leader announced.
         let log = self.raw.store();
-        let lacked = followers.filter_map(|(_, of)| {
-            log.backlog_after(of.matched)
-                .or_else(|| log.backlog_after(of.matched.max(self.replicated)))
+        let backlog = followers.filter_map(|(_, peer_progress)| {
+            log.backlog_after(peer_progress.matched)
+                .or_else(|| log.backlog_after(peer_progress.matched.max(self.replicated)))
         });
-        let lacked = lacked.min_by_key(|lacked| lacked.above);
-        let active = self.snapshot_holds.iter().filter(|(peer, hold)| waits(**peer, hold.until));
-        let active = active.map(|(_, hold)| hold.held);
-        let is_whole = |above: &u64| above + 1 >= self.raw.raft.raft_log.first_index();
-        let spill_above = active.clone().map(|held| held.above).filter(is_whole).min();
-        let holds = || active.clone().chain(unstored).chain(lacked);
-        let held = holds().map(|held| held.above).min().map(|above| RetainedEntries {
+        let backlog = backlog.min_by_key(|backlog| backlog.above);
+        let active =
+            self.snapshot_holds.iter().filter(|(peer, hold)| is_waiting(**peer, hold.until));
+        let active = active.map(|(_, hold)| hold.retained);
+        let is_in_log = |above: &u64| above + 1 >= self.raw.raft.raft_log.first_index();
+        let spill_above = active.clone().map(|retained| retained.above).filter(is_in_log).min();
+        let holds = || active.clone().chain(unstored).chain(backlog);
+        let retained = holds().map(|retained| retained.above).min().map(|above| RetainedEntries {
             above,
-            bytes_max: holds().map(|held| held.bytes_max).max().unwrap_or_default(),
+            bytes_max: holds().map(|retained| retained.bytes_max).max().unwrap_or_default(),
         });
         self.raw.mut_store().set_spill_above(spill_above);
         self.raw.mut_store().replicated = self.replicated_index();
-        self.raw.mut_store().trim(index, keep, held);
+        self.raw.mut_store().trim(index, keep, retained);
         self.free_replicated_entries(index);
     }
 
     /// Reports whether the snapshot for `peer` has arrived.
-    pub fn report_snapshot(&mut self, peer: u64, arrived: bool) {
+    pub fn report_snapshot(&mut self, peer: u64, delivered: bool) {
         let status =
-            if arrived { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
+            if delivered { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
         self.raw.report_snapshot(peer, status);
         if let Some(hold) = self.snapshot_holds.get_mut(&peer) {
             // Installing the snapshot is expected to take no longer than sending it.
             hold.timeout = self.now.saturating_sub(hold.since).max(HOLD_AFTER_SNAPSHOT);
-            hold.until = if arrived { self.now + hold.timeout } else { self.now };
+            hold.until = if delivered { self.now + hold.timeout } else { self.now };
         }
     }
 
@@ -130,7 +133,7 @@ impl Node {
         }
         self.raw.mut_store().set_snapshot(peer, crate::convert::mark_to_raft(mark));
         self.raw.raft.send_append(peer);
-        let progress = self.raw.raft.prs().get(peer).expect("it was there");
+        let progress = self.raw.raft.prs().get(peer).expect("the peer's progress was found above");
         let is_sent = progress.pending_snapshot == mark.index;
         let log = &self.raw.raft.raft_log;
         let log_reaches = progress.next_idx >= log.first_index();
@@ -138,13 +141,13 @@ impl Node {
         if is_sent || is_kept {
             let until = self.now + HOLD_AFTER_SNAPSHOT;
             let bytes_max = self.snapshot_holds.get(&peer).map_or(HOLD_BYTES, |before| {
-                let again = before.held.above < mark.index;
-                (before.held.bytes_max << usize::from(again)).min(HOLD_BYTES_MAX)
+                let is_retry = before.retained.above < mark.index;
+                (before.retained.bytes_max << usize::from(is_retry)).min(HOLD_BYTES_MAX)
             });
-            let held = RetainedEntries { above: mark.index, bytes_max };
+            let retained = RetainedEntries { above: mark.index, bytes_max };
             self.snapshot_holds.insert(
                 peer,
-                SnapshotHold { held, since: self.now, until, timeout: HOLD_AFTER_SNAPSHOT },
+                SnapshotHold { retained, since: self.now, until, timeout: HOLD_AFTER_SNAPSHOT },
             );
         } else {
             self.raw.mut_store().remove_snapshot(peer);
@@ -164,9 +167,9 @@ impl Node {
     fn advance_holds(&mut self, applied: u64) {
         for (peer, hold) in &mut self.snapshot_holds {
             let matched = self.raw.raft.prs().get(*peer).map_or(0, |progress| progress.matched);
-            let lags = applied.saturating_sub(matched) > CATCH_UP_ENTRIES as u64;
-            if matched > hold.held.above && (lags || self.raw.store().is_oversized()) {
-                hold.held.above = matched;
+            let is_lagging = applied.saturating_sub(matched) > CATCH_UP_ENTRIES as u64;
+            if matched > hold.retained.above && (is_lagging || self.raw.store().is_oversized()) {
+                hold.retained.above = matched;
                 hold.until = self.now + hold.timeout;
             }
         }

@@ -18,8 +18,9 @@ impl Node {
         // Also check the elapsed time, because a learner never clears `leader_id` when its leader goes silent.
         let has_leader =
             raft.leader_id != raft::INVALID_ID && raft.election_elapsed < raft.election_timeout();
-        let will_ask = raft.promotable() && raft.prs().conf().voters().contains(request.from);
-        if request.term >= raft.term || has_leader || will_ask {
+        let will_request_vote =
+            raft.promotable() && raft.prs().conf().voters().contains(request.from);
+        if request.term >= raft.term || has_leader || will_request_vote {
             return;
         }
         let mut refusal = Message { reject: true, ..Message::default() };

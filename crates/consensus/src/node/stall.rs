@@ -64,14 +64,15 @@ impl Node {
     /// lead.
     pub(crate) fn check_stalled(&mut self) -> bool {
         // On a slow disk, an append also waits for the preceding fsync.
-        let silence = self.disk_wait_time().min(self.now.saturating_sub(self.stall.persisted_at));
-        let stalls = (silence >= DISK_STALL_MAX || self.stall.is_cut_off)
+        let stalled_for =
+            self.disk_wait_time().min(self.now.saturating_sub(self.stall.persisted_at));
+        let is_stalled = (stalled_for >= DISK_STALL_MAX || self.stall.is_cut_off)
             && self.is_leader()
             && !self.raw.raft.prs().is_singleton();
-        if !stalls {
+        if !is_stalled {
             self.stall.clear();
         }
-        stalls
+        is_stalled
     }
 
     /// Postpones a quorum check that would fail, if the leader's disk has been slow.
@@ -172,9 +173,9 @@ impl Node {
 
     /// Reports how long a large probe to `peer` took, or `None` if it was refused. Probes that time out are not
     /// reported.
-    pub fn report_probe(&mut self, peer: u64, took: Option<Duration>) {
+    pub fn report_probe(&mut self, peer: u64, round_trip: Option<Duration>) {
         if let Some(fitness) = &mut self.fitness {
-            fitness.on_probe_result(peer, took, self.now);
+            fitness.on_probe_result(peer, round_trip, self.now);
         }
     }
 
@@ -185,9 +186,9 @@ impl Node {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
             fitness.on_heartbeat_response(message.from, message::offer(message), self.now);
         } else if message.get_msg_type() == MessageType::MsgHeartbeat
-            && let Some(asked) = message::offer_request(message)
+            && let Some(sent_at) = message::offer_request(message)
         {
-            fitness.on_offer_request(message.term, asked, self.now);
+            fitness.on_offer_request(message.term, sent_at, self.now);
         }
     }
 
@@ -207,10 +208,10 @@ impl Node {
         if self.is_alone() || self.is_transferring_leadership() {
             return;
         }
-        let facts = self.tick_input();
-        let verdict = self.fitness.as_mut().and_then(|fitness| fitness.tick(&facts));
-        let Some(TransferDecision { reason: trouble, successor }) = verdict else { return };
-        let what = match trouble {
+        let input = self.tick_input();
+        let decision = self.fitness.as_mut().and_then(|fitness| fitness.tick(&input));
+        let Some(TransferDecision { reason, successor }) = decision else { return };
+        let cause = match reason {
             TransferReason::Starved => "this member gets too little processor time",
             TransferReason::LosesLargePackets => {
                 "this member's links lose large packets (check the MTU)"
@@ -218,10 +219,10 @@ impl Node {
         };
         tracing::error!(
             "transferee-member-id" = %format!("{successor:x}"),
-            "{what}: handing leadership to another member"
+            "{cause}: handing leadership to another member"
         );
         self.raw.transfer_leader(successor);
-        if trouble == TransferReason::LosesLargePackets {
+        if reason == TransferReason::LosesLargePackets {
             self.stall.ticks = Some(0);
             self.stall.is_cut_off = true;
             // A normal transfer waits for the successor to catch up, which is impossible while large packets are lost.

@@ -26,17 +26,17 @@ fn avoiding(ids: &'static [u64]) -> impl Fn(Config) -> Config {
 }
 
 fn leaders(group: &Group) -> Vec<(u64, u64)> {
-    let running = group.members.iter().filter(|(id, _)| !group.cut.contains(id));
-    let leading = running.filter(|(_, member)| member.node.is_leader());
-    leading.map(|(id, member)| (*id, member.node.term())).collect()
+    let running = group.members.iter().filter(|(id, _)| !group.partitioned.contains(id));
+    let leaders = running.filter(|(_, member)| member.node.is_leader());
+    leaders.map(|(id, member)| (*id, member.node.term())).collect()
 }
 
 /// Reports `dead` as down to the members `ids`, simultaneously or one after another.
-fn notice(group: &mut Group, dead: u64, ids: &[u64], at_once: bool) {
-    group.cut.insert(dead);
+fn report_down(group: &mut Group, dead: u64, ids: &[u64], simultaneously: bool) {
+    group.partitioned.insert(dead);
     for id in ids {
         group.at(*id).node.report_down(dead);
-        if !at_once {
+        if !simultaneously {
             group.run();
         }
     }
@@ -62,10 +62,10 @@ fn forwarded(group: &mut Group) -> (Binding, Message) {
 #[test]
 fn one_election_replaces_a_dead_leader_in_whatever_order_the_others_notice() {
     for order in [&[2, 3][..], &[3, 2], &[2, 3, 4, 5], &[5, 4, 3, 2], &[4, 2, 5, 3]] {
-        for (at_once, pre_vote) in [(true, true), (false, true), (true, false)] {
+        for (simultaneously, pre_vote) in [(true, true), (false, true), (true, false)] {
             let voters: Vec<u64> = (1..=order.len() as u64 + 1).collect();
             let mut group = group(&voters, |config| Config { pre_vote, ..config });
-            notice(&mut group, 1, order, at_once);
+            report_down(&mut group, 1, order, simultaneously);
             assert!(matches!(leaders(&group)[..], [(_, 2)]), "{order:?}: {:?}", leaders(&group));
         }
     }
@@ -77,13 +77,14 @@ fn no_order_of_the_messages_makes_five_members_wait_for_the_election_timeout() {
         let mut group = group(&[1, 2, 3, 4, 5], |config| config);
         let mut rng = Rng::new(seed);
         let mut unaware = vec![2, 3, 4, 5];
-        group.cut.insert(1);
+        group.partitioned.insert(1);
         while !unaware.is_empty() || !group.held.is_empty() {
             let next = rng.below_u64((unaware.len() + group.held.len()) as u64) as usize;
             if let Some(chosen) = group.held.get(next) {
                 // Messages between the same two members are delivered in order.
-                let link = |of: &Message| (of.from(), of.to());
-                let first = group.held.iter().position(|of| link(of) == link(chosen)).unwrap();
+                let link = |message: &Message| (message.from(), message.to());
+                let first =
+                    group.held.iter().position(|message| link(message) == link(chosen)).unwrap();
                 let message = group.held.remove(first);
                 let _ = group.at(message.to()).node.step(message);
             } else {
@@ -94,7 +95,7 @@ fn no_order_of_the_messages_makes_five_members_wait_for_the_election_timeout() {
         }
         for _ in 0..3 {
             tick_all(&mut group, 1);
-            notice(&mut group, 1, &[2, 3, 4, 5], true);
+            report_down(&mut group, 1, &[2, 3, 4, 5], true);
         }
         assert_eq!(leaders(&group).len(), 1, "seed {seed}");
     }
@@ -102,11 +103,11 @@ fn no_order_of_the_messages_makes_five_members_wait_for_the_election_timeout() {
 
 #[test]
 fn the_member_with_the_longest_log_takes_over_even_if_it_avoids_the_leadership() {
-    for avoids in [&[][..], &[3]] {
-        let mut group = group(&[1, 2, 3], avoiding(avoids));
+    for avoiding_ids in [&[][..], &[3]] {
+        let mut group = group(&[1, 2, 3], avoiding(avoiding_ids));
         group.propose(1, "acknowledged");
         group.run_holding(|message| message.to() == 2);
-        notice(&mut group, 1, &[3, 2], false);
+        report_down(&mut group, 1, &[3, 2], false);
         assert_eq!(leaders(&group), [(3, 2)]);
         assert_eq!(group.at(2).texts(), ["acknowledged"]);
     }
@@ -114,10 +115,10 @@ fn the_member_with_the_longest_log_takes_over_even_if_it_avoids_the_leadership()
 
 #[test]
 fn a_wrong_belief_of_a_minority_changes_no_term() {
-    for (voters, wrong) in [(&[1, 2, 3][..], &[2][..]), (&[1, 2, 3, 4, 5], &[2, 3])] {
+    for (voters, mistaken) in [(&[1, 2, 3][..], &[2][..]), (&[1, 2, 3, 4, 5], &[2, 3])] {
         let mut group = group(voters, |config| Config { pre_vote: false, ..config });
         for _ in 0..3 * ELECTION_TICKS {
-            wrong.iter().for_each(|id| group.at(*id).node.report_down(1));
+            mistaken.iter().for_each(|id| group.at(*id).node.report_down(1));
             group.run();
             tick_all(&mut group, 1);
         }
@@ -139,7 +140,7 @@ fn without_fast_failover_nothing_is_noticed_or_bound() {
     let mut group = group(&[1, 2, 3], |config| Config { fast_failover: config.id != 1, ..config });
     assert_eq!(group.at(2).node.propose_bound([Bytes::new()]).unwrap(), Proposed::Unbound);
     let mut group = self::group(&[1, 2, 3], |config| Config { fast_failover: false, ..config });
-    notice(&mut group, 1, &[2, 3], true);
+    report_down(&mut group, 1, &[2, 3], true);
     assert_eq!(group.at(2).node.leader(), 1);
 }
 
@@ -169,9 +170,9 @@ fn a_bound_proposal_is_neither_passed_on_nor_taken_in_a_later_term() {
 
 #[test]
 fn a_member_that_avoids_the_leadership_wins_no_election_that_another_can_win() {
-    for is_noticed in [true, false] {
+    for is_reported in [true, false] {
         let mut group = group(&[1, 2, 3], avoiding(&[2]));
-        notice(&mut group, 1, if is_noticed { &[2, 3] } else { &[] }, false);
+        report_down(&mut group, 1, if is_reported { &[2, 3] } else { &[] }, false);
         assert_eq!(group.elect(&[2, 3]), 3);
     }
 }
@@ -179,10 +180,10 @@ fn a_member_that_avoids_the_leadership_wins_no_election_that_another_can_win() {
 #[test]
 fn a_leader_that_avoids_the_leadership_hands_it_to_a_willing_member_only() {
     let mut group = group(&[1, 2, 3], avoiding(&[1, 3]));
-    group.cut.insert(2);
+    group.partitioned.insert(2);
     tick_all(&mut group, 4 * ELECTION_TICKS);
     assert_eq!(leaders(&group), [(1, 1)]);
-    group.cut.clear();
+    group.partitioned.clear();
     tick_all(&mut group, 4 * ELECTION_TICKS);
     assert_eq!(leaders(&group), [(2, 2)]);
     assert_eq!(group.at(2).node.successor(1, |_| true), 1, "no other member is willing");

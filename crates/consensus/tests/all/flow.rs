@@ -51,10 +51,10 @@ fn a_follower_that_does_not_answer_has_a_bounded_number_of_bytes_under_way() {
 
 #[test]
 fn few_larger_entries_reach_the_limit_of_bytes_and_many_small_ones_that_of_messages() {
-    for (size, goes) in [(4 * LARGE, 16), (10, 512)] {
+    for (size, expected_count) in [(4 * LARGE, 16), (10, 512)] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
-        let sent = sent_of_size(&mut group, goes + 6, size);
-        assert_eq!(bytes(&sent), goes * size, "entries of {size} bytes");
+        let sent = sent_of_size(&mut group, expected_count + 6, size);
+        assert_eq!(bytes(&sent), expected_count * size, "entries of {size} bytes");
     }
 }
 
@@ -85,7 +85,7 @@ fn a_follower_whose_answers_were_lost_is_asked_again_and_answers() {
 #[test]
 fn answers_to_heartbeats_let_no_more_go_to_a_follower_whose_disk_hangs() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     group.at(2).disk_works = false;
     let sent = sent_to_2(&mut group, 100);
     for message in filter_by_type(&sent, MessageType::MsgApp) {
@@ -118,16 +118,16 @@ fn what_is_sent_again_counts_once() {
     for response in responses {
         group.at(1).node.step(response).unwrap();
     }
-    let mut again = group.at(1).drain();
-    again.retain(|message| message.to() == 2);
-    assert_eq!(bytes(&again), 39 * LARGE);
+    let mut resent = group.at(1).drain();
+    resent.retain(|message| message.to() == 2);
+    assert_eq!(bytes(&resent), 39 * LARGE);
     assert_eq!(bytes(&sent_to_2(&mut group, 40)), (64 - 39) * LARGE);
 }
 
 #[test]
 fn what_is_lost_does_not_keep_the_window_closed() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     let sent = sent_to_2(&mut group, 70);
     assert_eq!(bytes(&sent), 64 * LARGE);
     // The response to the first message arrives after the rest is reported lost, but before anything is resent.
@@ -144,17 +144,17 @@ fn what_is_lost_does_not_keep_the_window_closed() {
 #[test]
 fn a_follower_that_lost_what_the_log_has_no_more_is_offered_a_snapshot() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.cut.insert(2);
+    group.partitioned.insert(2);
     for round in 0..100 {
         group.propose(1, &format!("{round}"));
         group.run();
     }
-    group.cut.clear();
+    group.partitioned.clear();
     for _ in 0..12 {
         group.tick(1);
         group.run();
     }
-    assert_eq!(group.at(1).wanted.first(), Some(&2));
+    assert_eq!(group.at(1).snapshots_wanted.first(), Some(&2));
 }
 
 #[test]
@@ -168,7 +168,11 @@ fn a_follower_that_lost_what_was_under_way_catches_up() {
     let last = group.at(1).node.last_index();
     assert_eq!((last, group.at(2).node.last_index()), (81, 81));
     assert_eq!(group.at(1).node.commit(), last);
-    assert_eq!(bytes(&sent_to_2(&mut group, 70)), 64 * LARGE, "all was answered for");
+    assert_eq!(
+        bytes(&sent_to_2(&mut group, 70)),
+        64 * LARGE,
+        "all earlier appends were acknowledged"
+    );
 }
 
 #[test]
@@ -194,19 +198,27 @@ fn a_follower_answers_entries_but_not_the_news_that_they_are_committed() {
     group.run_holding(is_response);
     let response = group.held.pop().unwrap();
     group.at(1).node.step(response).unwrap();
-    let [news] = &group.at(1).drain()[..] else { panic!("one message") };
+    let [commit_notice] = &group.at(1).drain()[..] else { panic!("expected one message") };
     // The response to a heartbeat acknowledges nothing.
     let heartbeat = Some(MessageType::MsgHeartbeat.into());
-    group.at(2).node.step(Message { r#type: heartbeat, commit: None, ..news.clone() }).unwrap();
+    group
+        .at(2)
+        .node
+        .step(Message { r#type: heartbeat, commit: None, ..commit_notice.clone() })
+        .unwrap();
     group.at(2).drain();
     let mut responses = |message: Message| {
         group.at(2).node.step(message).unwrap();
         group.at(2).drain().iter().filter(|message| is_response(message)).count()
     };
-    assert_eq!(responses(news.clone()), 0);
-    assert_eq!(responses(news.clone()), 1, "a repetition may mean that the leader has missed it");
-    assert_eq!(responses(news.clone()), 1);
-    assert_eq!(responses(Message { commit: Some(1), ..news.clone() }), 1);
+    assert_eq!(responses(commit_notice.clone()), 0);
+    assert_eq!(
+        responses(commit_notice.clone()),
+        1,
+        "a repeated append is acknowledged, in case the first response was lost"
+    );
+    assert_eq!(responses(commit_notice.clone()), 1);
+    assert_eq!(responses(Message { commit: Some(1), ..commit_notice.clone() }), 1);
 }
 
 #[test]
@@ -215,14 +227,14 @@ fn the_news_of_a_commit_is_answered_if_it_acknowledges_more_or_is_refused() {
         let mut group = Group::led_by(1, &[1, 2]);
         group.propose(1, "a");
         group.run_holding(|message| message.from() == 2);
-        let news = Message {
+        let commit_notice = Message {
             r#type: Some(MessageType::MsgApp.into()),
             index: Some(index),
             log_term: Some(log_term),
             commit: Some(2),
             ..Message { from: Some(1), to: Some(2), term: Some(1), ..Message::default() }
         };
-        group.at(2).node.step(news).unwrap();
+        group.at(2).node.step(commit_notice).unwrap();
         assert_eq!(
             filter_by_type(&group.at(2).drain(), MessageType::MsgAppResp).len(),
             1,
@@ -233,7 +245,7 @@ fn the_news_of_a_commit_is_answered_if_it_acknowledges_more_or_is_refused() {
 
 #[test]
 fn only_a_follower_whose_window_is_closed_is_asked_for_the_last_entry_that_was_sent() {
-    for (entries, asked) in [(3, None), (520, Some(513))] {
+    for (entries, probe_index) in [(3, None), (520, Some(513))] {
         let mut group = Group::led_by(1, &[1, 2, 3]);
         sent_of_size(&mut group, entries, 1);
         group.tick(1);
@@ -242,7 +254,7 @@ fn only_a_follower_whose_window_is_closed_is_asked_for_the_last_entry_that_was_s
         // raft-rs itself sends one probe to a follower whose window is open.
         let probes = group.held.iter().filter(|held| held.to() == 2).count();
         assert_eq!(probes, 1, "{:?}", group.held);
-        assert_eq!(probe.map(Message::index), asked.or(Some(1 + entries as u64)));
+        assert_eq!(probe.map(Message::index), probe_index.or(Some(1 + entries as u64)));
     }
 }
 
@@ -251,7 +263,7 @@ fn a_leader_knows_the_requests_that_it_has_not_applied() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     assert!(group.propose(1, "applied"));
     group.run();
-    group.cut.insert(1);
+    group.partitioned.insert(1);
     assert!(group.propose(1, "in the log"));
     group.run();
     assert!(group.at(1).node.propose(["new".into()]).unwrap());

@@ -27,10 +27,11 @@ fn all_four_changes_travel_in_etcds_bytes_from_a_leader_and_from_a_follower() {
             let change = change(kind, 4);
             assert!(group.at(proposer).node.propose_conf_change(&change).unwrap());
             let sent = group.at(proposer).drain();
-            let carrying = if proposer == 1 { MessageType::MsgApp } else { MessageType::MsgProp };
-            let carried = &filter_by_type(&sent, carrying)[0].entries[0];
-            assert_eq!(carried.data, Some(change.encode()), "{kind:?} of {proposer}");
-            assert_eq!(carried.r#type, Some(EntryType::EntryConfChange.into()));
+            let carrier_type =
+                if proposer == 1 { MessageType::MsgApp } else { MessageType::MsgProp };
+            let entry = &filter_by_type(&sent, carrier_type)[0].entries[0];
+            assert_eq!(entry.data, Some(change.encode()), "{kind:?} of {proposer}");
+            assert_eq!(entry.r#type, Some(EntryType::EntryConfChange.into()));
             group.wire.extend(sent);
             group.run();
             // Followers learn the new commit index from the leader's next message.
@@ -76,7 +77,7 @@ fn a_leader_that_is_removed_follows_at_once() {
     group.at(1).node.propose_conf_change(&change(ConfChangeKind::RemoveNode, 1)).unwrap();
     group.run();
     assert!(!group.at(1).node.is_leader());
-    assert!(!group.propose(1, "no"), "it has no leader to forward to");
+    assert!(!group.propose(1, "no"), "the member has no leader to forward to");
     let next = group.elect(&[2, 3]);
     assert!(group.propose(next, "yes"));
 }
@@ -116,9 +117,12 @@ fn leadership_is_handed_to_whom_the_leader_or_a_follower_says() {
 fn a_leader_that_is_handing_over_takes_no_change() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(1).node.transfer_leader(2);
-    assert!(!group.at(1).node.accepts_conf_changes(), "raft would drop it");
+    assert!(!group.at(1).node.accepts_conf_changes(), "raft would drop the conf change");
     group.run();
-    assert!(group.at(1).node.accepts_conf_changes(), "the new leader gets it");
+    assert!(
+        group.at(1).node.accepts_conf_changes(),
+        "the conf change is forwarded to the new leader"
+    );
 }
 
 /// This is the purpose of pre-vote: the follower does not raise its term until it could win an election.
@@ -134,10 +138,10 @@ fn a_follower_that_was_cut_off_unseats_nobody_when_it_comes_back() {
     };
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let term = group.at(1).node.term();
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     pass(&mut group);
-    assert_eq!(group.at(3).node.leader(), 0, "it has given its leader up");
-    group.cut.clear();
+    assert_eq!(group.at(3).node.leader(), 0, "the member no longer follows a leader");
+    group.partitioned.clear();
     pass(&mut group);
     for id in [1, 2, 3] {
         let node = &group.at(id).node;

@@ -40,11 +40,11 @@ fn snapshot(index: u64, term: u64, voters: &[u64]) -> Message {
 }
 
 /// Returns the result of delivering `message` to a follower in a group of three.
-fn follower_says(message: Message) -> Result<(), InvalidMessage> {
+fn step_follower(message: Message) -> Result<(), InvalidMessage> {
     let mut group = Group::led_by(2, &[1, 2, 3]);
-    let said = group.at(1).node.step(message);
+    let result = group.at(1).node.step(message);
     group.run();
-    said
+    result
 }
 
 #[test]
@@ -59,10 +59,10 @@ fn messages_of_the_own_node_do_not_come_from_outside() {
         MessageType::MsgStorageApplyResp,
         MessageType::MsgForgetLeader,
     ] {
-        assert_eq!(follower_says(message(kind, 1)), Err(InvalidMessage::Type(kind.into())));
+        assert_eq!(step_follower(message(kind, 1)), Err(InvalidMessage::Type(kind.into())));
     }
     let unknown = Message { r#type: Some(99), ..message(MessageType::MsgApp, 1) };
-    assert_eq!(follower_says(unknown), Err(InvalidMessage::Type(99)));
+    assert_eq!(step_follower(unknown), Err(InvalidMessage::Type(99)));
 }
 
 #[test]
@@ -74,11 +74,11 @@ fn an_empty_snapshot_as_etcd_3_5_writes_it_into_every_message_is_no_snapshot() {
     };
     let empty = Some(Snapshot { data: None, metadata: Some(metadata) });
     let heartbeat = message(MessageType::MsgHeartbeat, 5);
-    assert_eq!(follower_says(Message { snapshot: empty.clone(), ..heartbeat.clone() }), Ok(()));
+    assert_eq!(step_follower(Message { snapshot: empty.clone(), ..heartbeat.clone() }), Ok(()));
     let entries = append(vec![entry(2, 5)]);
-    assert_eq!(follower_says(Message { snapshot: empty, ..entries }), Ok(()));
+    assert_eq!(step_follower(Message { snapshot: empty, ..entries }), Ok(()));
     let full = snapshot(3, 1, &[1, 2, 3]).snapshot;
-    let foreign = follower_says(Message { snapshot: full, ..heartbeat });
+    let foreign = step_follower(Message { snapshot: full, ..heartbeat });
     assert_eq!(foreign, Err(InvalidMessage::Foreign("snapshot metadata")));
 }
 
@@ -86,16 +86,16 @@ fn an_empty_snapshot_as_etcd_3_5_writes_it_into_every_message_is_no_snapshot() {
 fn senders_and_receivers_must_be_right() {
     let heartbeat = message(MessageType::MsgHeartbeat, 5);
     for from in [0, 1] {
-        let wrong = Message { from: Some(from), ..heartbeat.clone() };
-        assert_eq!(follower_says(wrong), Err(InvalidMessage::Sender(from)));
+        let invalid = Message { from: Some(from), ..heartbeat.clone() };
+        assert_eq!(step_follower(invalid), Err(InvalidMessage::Sender(from)));
     }
-    let wrong = Message { to: Some(3), ..heartbeat.clone() };
-    assert_eq!(follower_says(wrong), Err(InvalidMessage::NotForMe(3)));
-    let stranger = Message { from: Some(9), ..message(MessageType::MsgAppResp, 5) };
-    assert_eq!(follower_says(stranger), Err(InvalidMessage::UnknownPeer(9)));
+    let invalid = Message { to: Some(3), ..heartbeat.clone() };
+    assert_eq!(step_follower(invalid), Err(InvalidMessage::NotForMe(3)));
+    let from_non_member = Message { from: Some(9), ..message(MessageType::MsgAppResp, 5) };
+    assert_eq!(step_follower(from_non_member), Err(InvalidMessage::UnknownPeer(9)));
     // As in etcd, the leader need not be a known member, because a joining member knows no members yet.
-    let stranger = Message { from: Some(9), ..heartbeat };
-    assert_eq!(follower_says(stranger), Ok(()));
+    let from_non_member = Message { from: Some(9), ..heartbeat };
+    assert_eq!(step_follower(from_non_member), Ok(()));
 }
 
 /// The proposal was sent to a leader that was paused, and had been deposed by the time it resumed.
@@ -114,52 +114,52 @@ fn a_proposal_that_comes_back_to_who_made_it_and_leads_now_is_taken() {
 #[test]
 fn an_empty_proposal_is_refused() {
     let empty = Message { term: None, ..message(MessageType::MsgProp, 0) };
-    assert_eq!(follower_says(empty), Err(InvalidMessage::EntryCount(0)));
+    assert_eq!(step_follower(empty), Err(InvalidMessage::EntryCount(0)));
 }
 
 #[test]
 fn what_is_forwarded_has_no_term() {
     let proposal = Message { entries: vec![entry(0, 0)], ..message(MessageType::MsgProp, 5) };
-    assert_eq!(follower_says(proposal), Err(InvalidMessage::Term(5)));
+    assert_eq!(step_follower(proposal), Err(InvalidMessage::Term(5)));
     let read = Message { entries: vec![entry(0, 0)], ..message(MessageType::MsgReadIndex, 5) };
-    assert_eq!(follower_says(read), Err(InvalidMessage::Term(5)));
+    assert_eq!(step_follower(read), Err(InvalidMessage::Term(5)));
     let transfer = message(MessageType::MsgTransferLeader, 5);
-    assert_eq!(follower_says(transfer), Err(InvalidMessage::NotLeader));
+    assert_eq!(step_follower(transfer), Err(InvalidMessage::NotLeader));
 }
 
 #[test]
 fn terms_and_indexes_that_cannot_be_are_refused() {
     let heartbeat = message(MessageType::MsgHeartbeat, 5);
     for term in [0, 1 << 62, u64::MAX] {
-        let wrong = Message { term: Some(term), ..heartbeat.clone() };
-        assert_eq!(follower_says(wrong), Err(InvalidMessage::Term(term)));
+        let invalid = Message { term: Some(term), ..heartbeat.clone() };
+        assert_eq!(step_follower(invalid), Err(InvalidMessage::Term(term)));
     }
-    let beyond = Message { index: Some(u64::MAX), ..heartbeat };
-    assert_eq!(follower_says(beyond), Err(InvalidMessage::Index(u64::MAX)));
+    let beyond_log = Message { index: Some(u64::MAX), ..heartbeat };
+    assert_eq!(step_follower(beyond_log), Err(InvalidMessage::Index(u64::MAX)));
 }
 
 #[test]
 fn a_commit_index_beyond_the_log_is_refused_with_what_it_means() {
-    let beyond = Message { commit: Some(7), ..message(MessageType::MsgHeartbeat, 5) };
-    let said = follower_says(beyond).unwrap_err();
-    assert_eq!(said, InvalidMessage::CommitBeyondLog { commit: 7, last: 1 });
-    assert!(said.to_string().contains("lose its tail"));
+    let beyond_log = Message { commit: Some(7), ..message(MessageType::MsgHeartbeat, 5) };
+    let error = step_follower(beyond_log).unwrap_err();
+    assert_eq!(error, InvalidMessage::CommitBeyondLog { commit: 7, last: 1 });
+    assert!(error.to_string().contains("lose its tail"));
     // In an append, the commit index is capped at the last entry.
     let ahead = Message { commit: Some(7), ..append(vec![entry(2, 5)]) };
-    assert_eq!(follower_says(ahead), Ok(()));
+    assert_eq!(step_follower(ahead), Ok(()));
 }
 
 #[test]
 fn an_append_far_beyond_the_log_without_a_term_does_not_match() {
-    let beyond = Message { index: Some(1000), log_term: None, ..append(vec![entry(1001, 5)]) };
-    assert_eq!(follower_says(beyond), Err(InvalidMessage::Term(0)));
+    let beyond_log = Message { index: Some(1000), log_term: None, ..append(vec![entry(1001, 5)]) };
+    assert_eq!(step_follower(beyond_log), Err(InvalidMessage::Term(0)));
     let rejected = Message { index: Some(1000), ..append(vec![entry(1001, 5)]) };
-    assert_eq!(follower_says(rejected), Ok(()));
+    assert_eq!(step_follower(rejected), Ok(()));
 }
 
 #[test]
 fn entries_follow_each_other() {
-    let refused = |entries: Vec<Entry>, at: u64| match follower_says(append(entries)) {
+    let refused = |entries: Vec<Entry>, at: u64| match step_follower(append(entries)) {
         Err(InvalidMessage::Entry { index, .. }) => assert_eq!(index, at),
         other => panic!("{other:?}"),
     };
@@ -168,34 +168,37 @@ fn entries_follow_each_other() {
     refused(vec![entry(2, 5), entry(3, 4)], 3);
     refused(vec![entry(2, 0)], 2);
     refused(vec![entry(2, 6)], 2);
-    let of = |kind: EntryType, data: &'static [u8]| Entry {
+    let entry_of = |kind: EntryType, data: &'static [u8]| Entry {
         r#type: Some(kind.into()),
         data: Some(Bytes::from_static(data)),
         ..entry(2, 5)
     };
-    let several = follower_says(append(vec![of(EntryType::EntryConfChangeV2, b"\x10\0")]));
+    let several = step_follower(append(vec![entry_of(EntryType::EntryConfChangeV2, b"\x10\0")]));
     let reason = "a change of several members";
     assert_eq!(several, Err(InvalidMessage::Entry { index: 2, reason }));
-    refused(vec![of(EntryType::EntryConfChange, b"")], 2);
-    refused(vec![of(EntryType::EntryConfChange, b"\xff")], 2);
+    refused(vec![entry_of(EntryType::EntryConfChange, b"")], 2);
+    refused(vec![entry_of(EntryType::EntryConfChange, b"\xff")], 2);
     refused(vec![Entry { r#type: Some(9), ..entry(2, 5) }], 2);
-    assert_eq!(follower_says(append(vec![of(EntryType::EntryConfChange, b"\x10\x02")])), Ok(()));
+    assert_eq!(
+        step_follower(append(vec![entry_of(EntryType::EntryConfChange, b"\x10\x02")])),
+        Ok(())
+    );
 }
 
 #[test]
 fn an_answer_beyond_the_log_is_refused() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let term = group.at(1).node.term();
-    let beyond = Message { index: Some(9), ..message(MessageType::MsgAppResp, term) };
-    let said = group.at(1).node.step(beyond);
-    assert_eq!(said, Err(InvalidMessage::ResponseBeyondLog { index: 9, last: 1 }));
+    let beyond_log = Message { index: Some(9), ..message(MessageType::MsgAppResp, term) };
+    let result = group.at(1).node.step(beyond_log);
+    assert_eq!(result, Err(InvalidMessage::ResponseBeyondLog { index: 9, last: 1 }));
 }
 
 #[test]
 fn a_read_has_one_context_of_bounded_length() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     let read = |entries| Message { entries, term: None, ..message(MessageType::MsgReadIndex, 0) };
-    for (entries, said) in [
+    for (entries, expected) in [
         (vec![], InvalidMessage::EntryCount(0)),
         (vec![entry(0, 0); 2], InvalidMessage::EntryCount(2)),
         (
@@ -203,13 +206,13 @@ fn a_read_has_one_context_of_bounded_length() {
             InvalidMessage::TooLong(5000),
         ),
     ] {
-        assert_eq!(group.at(1).node.step(read(entries)), Err(said));
+        assert_eq!(group.at(1).node.step(read(entries)), Err(expected));
     }
 }
 
 #[test]
 fn snapshots_without_a_place_or_with_impossible_members_are_refused() {
-    for wrong in [
+    for invalid in [
         message(MessageType::MsgSnap, 5),
         snapshot(0, 1, &[1, 2]),
         snapshot(9, 0, &[1, 2]),
@@ -222,21 +225,21 @@ fn snapshots_without_a_place_or_with_impossible_members_are_refused() {
         // The term conflicts with the entry committed at that index.
         snapshot(1, 5, &[1, 2]),
     ] {
-        assert!(matches!(follower_says(wrong), Err(InvalidMessage::Snapshot(_))));
+        assert!(matches!(step_follower(invalid), Err(InvalidMessage::Snapshot(_))));
     }
-    assert_eq!(follower_says(snapshot(9, 5, &[1, 2])), Ok(()));
+    assert_eq!(step_follower(snapshot(9, 5, &[1, 2])), Ok(()));
 }
 
 #[test]
 fn fields_for_the_own_disk_and_strange_parts_are_refused() {
     let heartbeat = message(MessageType::MsgHeartbeat, 5);
-    for wrong in [
+    for invalid in [
         Message { vote: Some(1), ..heartbeat.clone() },
         Message { responses: vec![heartbeat.clone()], ..heartbeat.clone() },
         Message { entries: vec![entry(1, 1)], ..heartbeat.clone() },
         Message { snapshot: snapshot(9, 5, &[1]).snapshot, ..heartbeat },
     ] {
-        assert!(matches!(follower_says(wrong), Err(InvalidMessage::Foreign(_))));
+        assert!(matches!(step_follower(invalid), Err(InvalidMessage::Foreign(_))));
     }
 }
 
@@ -247,7 +250,7 @@ fn a_vote_that_nobody_asked_for_makes_no_leader() {
     group.at(1).node.campaign().unwrap();
     group.at(1).drain();
     group.at(1).node.step(message(MessageType::MsgPreVoteResp, 1)).unwrap();
-    assert_eq!(group.at(1).drain(), [], "its own vote is not on disk yet");
+    assert_eq!(group.at(1).drain(), [], "the member's own vote is not synced yet");
     let granted = message(MessageType::MsgVoteResp, 1);
     assert_eq!(group.at(1).node.step(granted), Err(InvalidMessage::UnsolicitedVote));
     assert!(!group.at(1).node.is_leader());
@@ -259,44 +262,44 @@ fn a_context_and_the_entries_of_a_message_have_limits() {
         context: Some(vec![0; bytes].into()),
         ..message(MessageType::MsgHeartbeat, 5)
     };
-    assert_eq!(follower_says(heartbeat(4096)), Ok(()));
-    assert_eq!(follower_says(heartbeat(4097)), Err(InvalidMessage::TooLong(4097)));
+    assert_eq!(step_follower(heartbeat(4096)), Ok(()));
+    assert_eq!(step_follower(heartbeat(4097)), Err(InvalidMessage::TooLong(4097)));
     let data = Bytes::from(vec![0; 1 << 20]);
     let entries = |count: u64| -> Vec<Entry> {
         (2..2 + count).map(|index| Entry { data: Some(data.clone()), ..entry(index, 5) }).collect()
     };
     let proposal = |entries| Message { entries, ..message(MessageType::MsgProp, 0) };
     for message in [append, proposal] {
-        assert_eq!(follower_says(message(entries(512))), Ok(()));
-        assert_eq!(follower_says(message(entries(513))), Err(InvalidMessage::TooLong(513 << 20)));
+        assert_eq!(step_follower(message(entries(512))), Ok(()));
+        assert_eq!(step_follower(message(entries(513))), Err(InvalidMessage::TooLong(513 << 20)));
     }
     let response = message(MessageType::MsgReadIndexResp, 5);
-    assert_eq!(follower_says(response), Err(InvalidMessage::EntryCount(0)));
+    assert_eq!(step_follower(response), Err(InvalidMessage::EntryCount(0)));
 }
 
 #[test]
 fn half_of_the_metadata_of_a_snapshot_is_not_empty() {
     let snapshot = snapshot(9, 0, &[]).snapshot;
-    let said = follower_says(Message { snapshot, ..message(MessageType::MsgHeartbeat, 5) });
-    assert_eq!(said, Err(InvalidMessage::Foreign("snapshot metadata")));
+    let result = step_follower(Message { snapshot, ..message(MessageType::MsgHeartbeat, 5) });
+    assert_eq!(result, Err(InvalidMessage::Foreign("snapshot metadata")));
 }
 
 #[test]
 fn a_late_answer_to_a_former_leader_is_not_compared_with_its_log() {
     let late = Message { index: Some(9), ..message(MessageType::MsgAppResp, 1) };
-    assert_eq!(follower_says(late), Ok(()));
+    assert_eq!(step_follower(late), Ok(()));
 }
 
 #[test]
 fn a_snapshot_in_the_middle_of_a_change_of_several_members_is_refused() {
-    for half_done in [
+    for incomplete in [
         ConfState { voters_outgoing: vec![3], ..ConfState::default() },
         ConfState { learners_next: vec![3], ..ConfState::default() },
         ConfState { auto_leave: Some(true), ..ConfState::default() },
     ] {
-        let mut wrong = snapshot(9, 5, &[]);
-        let metadata = wrong.snapshot.as_mut().unwrap().metadata.as_mut().unwrap();
-        metadata.conf_state = Some(ConfState { voters: vec![1, 2], ..half_done });
-        assert_eq!(follower_says(wrong), Err(InvalidMessage::Snapshot("its members cannot be")));
+        let mut invalid = snapshot(9, 5, &[]);
+        let metadata = invalid.snapshot.as_mut().unwrap().metadata.as_mut().unwrap();
+        metadata.conf_state = Some(ConfState { voters: vec![1, 2], ..incomplete });
+        assert_eq!(step_follower(invalid), Err(InvalidMessage::Snapshot("its members cannot be")));
     }
 }

@@ -32,7 +32,7 @@ fn without_a_leader_no_read_begins() {
 #[test]
 fn a_leader_alone_in_its_partition_answers_no_read() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.cut.insert(1);
+    group.partitioned.insert(1);
     assert!(group.at(1).node.read_index().is_some());
     group.run();
     assert_eq!(group.at(1).reads, []);
@@ -44,10 +44,10 @@ fn a_leader_alone_in_its_partition_answers_no_read() {
 fn a_paused_leader_does_not_answer_a_new_read_with_an_old_acknowledgement() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
     group.at(2).node.read_index().unwrap();
-    let asked = group.at(2).drain();
-    let twice = asked[0].clone();
-    assert_eq!(twice.r#type(), MessageType::MsgReadIndex);
-    group.wire.extend(asked);
+    let requests = group.at(2).drain();
+    let duplicate = requests[0].clone();
+    assert_eq!(duplicate.r#type(), MessageType::MsgReadIndex);
+    group.wire.extend(requests);
     group.run_holding(|message| {
         message.r#type() == MessageType::MsgHeartbeatResp
             && message.from() == 3
@@ -55,16 +55,16 @@ fn a_paused_leader_does_not_answer_a_new_read_with_an_old_acknowledgement() {
     });
     assert_eq!((group.at(2).reads.len(), group.held.len()), (1, 1));
 
-    group.cut.insert(1);
+    group.partitioned.insert(1);
     let leader = group.elect(&[2, 3]);
     group.propose(leader, "newer");
     group.run();
     assert!(group.members[&leader].node.commit() > group.members[&1].node.commit());
-    assert!(group.at(1).node.is_leader(), "it has not noticed");
+    assert!(group.at(1).node.is_leader(), "the old leader has not noticed the election");
 
     group.at(1).node.read_index().unwrap();
     let _ = group.at(1).drain();
-    let _ = group.at(1).node.step(twice);
+    let _ = group.at(1).node.step(duplicate);
     let _ = group.at(1).drain();
     for late in std::mem::take(&mut group.held) {
         let _ = group.at(1).node.step(late);
@@ -93,7 +93,10 @@ fn no_two_attempts_and_no_two_lives_have_the_same_context() {
         for _ in 0..3 {
             group.at(2).node.read_index().unwrap();
             for message in group.at(2).drain() {
-                assert!(contexts.insert(message.entries[0].data().to_vec()), "seen before");
+                assert!(
+                    contexts.insert(message.entries[0].data().to_vec()),
+                    "a read context was reused"
+                );
             }
         }
     }
@@ -107,29 +110,29 @@ fn a_new_leader_answers_reads_only_after_its_first_entry_is_committed() {
         group.propose(1, &format!("entry {id}"));
     }
     group.run();
-    group.cut.insert(1);
+    group.partitioned.insert(1);
     // Hold back the acknowledgements of the new term's first entry.
-    let holds =
+    let should_hold =
         |message: &Message| message.r#type() == MessageType::MsgAppResp && message.term() > 1;
     let leader = loop {
         for id in [2, 3] {
             group.tick(id);
         }
-        group.run_holding(holds);
+        group.run_holding(should_hold);
         if let Some(id) = [2, 3].into_iter().find(|id| group.members[id].node.is_leader()) {
             break id;
         }
     };
     let other = 5 - leader;
     assert!(!group.at(leader).node.committed_in_term());
-    let own = group.at(leader).node.read_index().unwrap();
-    let of_peer = group.at(other).node.read_index().unwrap();
-    group.run_holding(holds);
+    let leader_read = group.at(leader).node.read_index().unwrap();
+    let peer_read = group.at(other).node.read_index().unwrap();
+    group.run_holding(should_hold);
     assert_eq!((group.at(2).reads.len(), group.at(3).reads.len()), (0, 0));
     group.wire = std::mem::take(&mut group.held).into();
     group.run();
     let index = group.at(leader).node.commit();
-    for (id, read) in [(leader, own), (other, of_peer)] {
+    for (id, read) in [(leader, leader_read), (other, peer_read)] {
         let state = etched_consensus::ReadState { id: read, index };
         assert_eq!(group.at(id).reads, [state], "member {id}");
     }

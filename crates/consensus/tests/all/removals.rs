@@ -17,12 +17,12 @@ fn remove(node_id: u64) -> ConfChange {
 
 /// Returns a two-member group in which leader 1 has removed itself, but the message that tells member 2 of the commit
 /// was lost.
-fn removed_without_a_word() -> Group {
+fn leader_removed_unannounced() -> Group {
     let mut group = Group::led_by(1, &[1, 2]);
     assert!(group.at(1).node.propose_conf_change(&remove(1)).unwrap());
     let at = group.at(1).node.last_index();
-    let tells = |message: &Message| message.from() == 1 && message.commit() >= at;
-    group.run_holding(tells);
+    let carries_commit = |message: &Message| message.from() == 1 && message.commit() >= at;
+    group.run_holding(carries_commit);
     assert_eq!(group.at(1).node.conf_state().voters, [2]);
     assert!(!group.at(1).node.is_leader());
     assert_eq!(group.at(2).node.conf_state().voters.len(), 2);
@@ -31,11 +31,11 @@ fn removed_without_a_word() -> Group {
 
 #[test]
 fn a_removed_leader_tells_the_one_that_is_left_until_it_knows() {
-    let mut group = removed_without_a_word();
+    let mut group = leader_removed_unannounced();
     group.tick(1);
     group.run();
     assert_eq!(group.at(2).node.conf_state().voters, [2]);
-    group.cut.insert(1);
+    group.partitioned.insert(1);
     assert_eq!(group.elect(&[2]), 2);
     assert!(group.propose(2, "on"));
     group.run();
@@ -45,7 +45,7 @@ fn a_removed_leader_tells_the_one_that_is_left_until_it_knows() {
 /// Drops the removed member's appends to simulate a restart, after which it no longer knows that it was the leader.
 #[test]
 fn a_removed_member_that_is_asked_for_its_vote_says_what_is_committed() {
-    let mut group = removed_without_a_word();
+    let mut group = leader_removed_unannounced();
     for _ in 0..4 * ELECTION_TICKS {
         group.tick(2);
         group.run_holding(|message| message.r#type() == MessageType::MsgApp && message.from() == 1);
@@ -80,7 +80,7 @@ fn a_removed_member_of_an_older_term_says_what_is_committed() {
 fn an_old_refusal_that_commits_nothing_new_does_not_end_a_campaign() {
     let mut group = Group::led_by(1, &[1, 2]);
     let old = group.at(1).node.term();
-    let from_1 = |kind: MessageType, term| Message {
+    let from_member_1 = |kind: MessageType, term| Message {
         r#type: Some(kind.into()),
         from: Some(1),
         to: Some(2),
@@ -88,15 +88,15 @@ fn an_old_refusal_that_commits_nothing_new_does_not_end_a_campaign() {
         ..Message::default()
     };
     let member = group.at(2);
-    member.node.step(from_1(MessageType::MsgHeartbeat, old + 1)).unwrap();
+    member.node.step(from_member_1(MessageType::MsgHeartbeat, old + 1)).unwrap();
     member.drain();
     member.node.campaign().unwrap();
     assert_eq!(filter_by_type(&member.drain(), MessageType::MsgPreVote).len(), 1);
     let commit = Some(member.node.commit());
     let log_term = Some(old);
-    let response = from_1(MessageType::MsgPreVoteResp, old);
+    let response = from_member_1(MessageType::MsgPreVoteResp, old);
     member.node.step(Message { reject: Some(true), commit, log_term, ..response }).unwrap();
-    member.node.step(from_1(MessageType::MsgPreVoteResp, old + 2)).unwrap();
+    member.node.step(from_member_1(MessageType::MsgPreVoteResp, old + 2)).unwrap();
     assert_eq!(filter_by_type(&member.drain(), MessageType::MsgVote).len(), 1);
 }
 
@@ -121,7 +121,7 @@ fn what_is_proposed_where_the_leader_was_removed_waits_for_the_next_one() {
     // The removed leader keeps announcing its removal.
     group.tick(1);
     group.run();
-    assert!(!group.propose(2, "lost"), "it would be sent to the removed one");
+    assert!(!group.propose(2, "lost"), "the proposal would go to the removed leader");
     assert!(!group.at(2).node.accepts_proposals());
     let leader = group.elect(&[2, 3]);
     assert!(group.propose(5 - leader, "kept"));
@@ -142,9 +142,9 @@ fn a_forwarded_removal_of_the_last_voter_is_dropped() {
     assert!(group.at(1).node.step(late.clone()).is_err());
     // The other entries in the same proposal are accepted.
     let write = etched_proto::raftpb::Entry { data: Some("w".into()), ..Default::default() };
-    let mut both = late;
-    both.entries.push(write);
-    group.at(1).node.step(both).unwrap();
+    let mut combined = late;
+    combined.entries.push(write);
+    group.at(1).node.step(combined).unwrap();
     group.run();
     assert_eq!(group.at(1).node.last_index(), last + 1);
     assert_eq!(group.at(1).texts(), ["w"]);
@@ -158,20 +158,20 @@ fn members_change_only_when_the_disk_knows_that_the_change_is_committed() {
     group.propose(1, "behind");
     let index = group.at(1).node.last_index() - 1;
     // Member 1's disk hangs as soon as the entries are written.
-    let answered = Cell::new(false);
+    let has_responded = Cell::new(false);
     group.run_holding(|message| {
         let responses = message.r#type() == MessageType::MsgAppResp && message.index() >= index;
-        answered.set(answered.get() || responses);
+        has_responded.set(has_responded.get() || responses);
         responses
     });
-    assert!(answered.get());
+    assert!(has_responded.get());
     group.at(1).disk_works = false;
     let responses = std::mem::take(&mut group.held);
     responses.into_iter().for_each(|response| group.at(1).node.step(response).unwrap());
     group.run();
     assert!(group.at(1).node.commit() > index);
     assert_eq!(group.at(1).node.conf_state().voters.len(), 2);
-    assert!(group.at(1).texts().is_empty(), "what is behind the change waits as well");
+    assert!(group.at(1).texts().is_empty(), "entries after the conf change wait too");
     let append = group.at(1).appends.last().unwrap();
     assert!(append.entries.is_empty() && append.hard_state.commit > index);
     group.at(1).persist();
@@ -248,11 +248,11 @@ fn an_idle_member_writes_its_commit_index_once() {
 #[test]
 fn a_removed_leader_tells_nobody_who_lacks_entries() {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     group.at(1).node.propose_conf_change(&remove(1)).unwrap();
     group.run();
     assert!(!group.at(1).node.is_leader());
-    group.cut.clear();
+    group.partitioned.clear();
     group.tick(1);
     assert!(group.at(1).drain().iter().all(|message| message.to() == 2));
     assert_eq!(group.elect(&[2, 3]), 2);

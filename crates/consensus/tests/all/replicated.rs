@@ -40,11 +40,11 @@ fn entries_that_all_members_have_are_freed_unless_they_are_few_or_not_stored() {
 #[test]
 fn entries_that_a_learner_lacks_stay_for_the_next_leader() {
     let mut group = group();
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     assert_eq!(write_mebibytes(&mut group, 8), [true; 3]);
     group.at(1).node.transfer_leader(2);
     group.run();
-    group.cut.clear();
+    group.partitioned.clear();
     group.tick(2);
     group.run();
     assert_eq!(group.at(3).texts().len(), 8);
@@ -59,7 +59,7 @@ fn a_leader_keeps_large_entries_for_an_absent_member_up_to_their_number_and_its_
             group.members.insert(id, Member::from_config(&config, &[1, 2], &[3]));
         }
         group.elect(&[1]);
-        group.cut.insert(3);
+        group.partitioned.insert(3);
         let leader = &mut group.at(1).node;
         leader.limit_memory(2 * MIB, memory_bytes);
         leader.set_catch_up_bytes_max(catch_up_bytes);
@@ -89,7 +89,7 @@ fn new_leader_keeps(
     }
     group.elect(&[1]);
     assert_eq!(write_mebibytes(&mut group, 8), [false; 3]);
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     let matched = group.at(3).node.last_index();
     write_mebibytes(&mut group, before);
     group.at(1).node.transfer_leader(2);

@@ -16,17 +16,17 @@ use crate::support::{ELECTION_TICKS, Group, filter_by_type};
 /// Returns a group in which follower 3 lags behind the retained log, and raft has requested a snapshot from the leader.
 fn lagging() -> Group {
     let mut group = Group::led_by(1, &[1, 2, 3]);
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     for round in 0..20 {
         group.propose(1, &format!("{round}"));
         group.run();
     }
-    group.cut.clear();
+    group.partitioned.clear();
     for _ in 0..3 {
         group.tick(1);
         group.run();
     }
-    assert_eq!(group.at(1).wanted.first(), Some(&3));
+    assert_eq!(group.at(1).snapshots_wanted.first(), Some(&3));
     group
 }
 
@@ -44,7 +44,7 @@ fn offered(group: &mut Group) -> Message {
     assert_eq!(sent.len(), 1);
     let snapshot = sent[0].snapshot.as_ref().unwrap();
     assert_eq!(snapshot.metadata.as_ref().unwrap().index(), mark.index);
-    assert_eq!(snapshot.data, None, "the contents are the transport's");
+    assert_eq!(snapshot.data, None, "the transport sends the snapshot's data separately");
     sent[0].clone()
 }
 
@@ -56,7 +56,7 @@ fn a_snapshot_is_asked_for_made_sent_and_installed() {
     group.at(3).disk_works = false;
     group.at(3).node.step(message).unwrap();
     assert!(group.at(3).drain().is_empty());
-    assert_eq!(group.at(3).installed, [], "its place is not in the log yet");
+    assert_eq!(group.at(3).installed, [], "the snapshot mark is not in the WAL yet");
     let append = &group.at(3).appends[0];
     let mark = append.snapshot.as_ref().unwrap();
     assert_eq!((mark.index, append.hard_state.commit), (21, 21));
@@ -85,7 +85,7 @@ fn a_second_snapshot_before_the_first_is_installed_is_refused() {
     assert_eq!(group.at(3).installed, [21]);
     assert_eq!(group.at(3).node.step(message.clone()), Err(InvalidMessage::Busy));
     group.at(3).node.applied(21);
-    assert_eq!(group.at(3).node.step(message), Ok(()), "it is told that it has it");
+    assert_eq!(group.at(3).node.step(message), Ok(()), "a repeated snapshot is accepted");
     group.run();
     assert_eq!(group.at(3).installed, [21]);
 }
@@ -133,9 +133,9 @@ fn nobody_campaigns_while_a_snapshot_is_installed() {
     for _ in 0..4 * ELECTION_TICKS {
         group.tick(3);
     }
-    let hurry =
+    let timeout_now =
         Message { r#type: Some(MessageType::MsgTimeoutNow.into()), snapshot: None, ..message };
-    group.at(3).node.step(hurry).unwrap();
+    group.at(3).node.step(timeout_now).unwrap();
     group.at(3).node.campaign().unwrap();
     let sent = group.at(3).drain();
     assert_eq!(filter_by_type(&sent, MessageType::MsgVote), []);
@@ -146,13 +146,13 @@ fn nobody_campaigns_while_a_snapshot_is_installed() {
 fn a_snapshot_that_did_not_arrive_is_asked_for_again() {
     let mut group = lagging();
     offered(&mut group);
-    group.at(1).wanted.clear();
+    group.at(1).snapshots_wanted.clear();
     group.at(1).node.report_snapshot(3, false);
     for _ in 0..3 {
         group.tick(1);
         group.run();
     }
-    assert_eq!(group.at(1).wanted.first(), Some(&3));
+    assert_eq!(group.at(1).snapshots_wanted.first(), Some(&3));
 }
 
 #[test]
@@ -168,9 +168,9 @@ fn the_sender_of_a_snapshot_hears_whether_it_is_wanted() {
     let mut group = lagging();
     let mark = offered(&mut group).snapshot.unwrap().metadata.unwrap();
     let mark = SnapshotMark { index: mark.index(), term: 1, conf_state: mark.conf_state };
-    assert!(!group.at(2).node.offer_snapshot(3, &mark), "it does not lead");
+    assert!(!group.at(2).node.offer_snapshot(3, &mark), "member 2 is not the leader");
     for peer in [1, 2, 9] {
-        assert!(!group.at(1).node.offer_snapshot(peer, &mark), "{peer} needs none");
+        assert!(!group.at(1).node.offer_snapshot(peer, &mark), "member {peer} needs no snapshot");
     }
     assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgSnap), []);
 }
@@ -178,7 +178,7 @@ fn the_sender_of_a_snapshot_hears_whether_it_is_wanted() {
 #[test]
 fn a_snapshot_for_a_member_that_is_silent_is_kept_until_it_is_heard_of() {
     let mut group = lagging();
-    group.cut.insert(3);
+    group.partitioned.insert(3);
     for _ in 0..3 * ELECTION_TICKS {
         group.tick(1);
         group.run();
@@ -189,7 +189,7 @@ fn a_snapshot_for_a_member_that_is_silent_is_kept_until_it_is_heard_of() {
     let mark = SnapshotMark { index: last, term: 1, conf_state };
     assert!(group.at(1).node.offer_snapshot(3, &mark));
     assert_eq!(filter_by_type(&group.at(1).drain(), MessageType::MsgSnap), []);
-    group.cut.clear();
+    group.partitioned.clear();
     group.tick(1);
     group.run_holding(|message| message.r#type() == MessageType::MsgSnap);
     assert_eq!(group.held.len(), 1);
@@ -197,12 +197,12 @@ fn a_snapshot_for_a_member_that_is_silent_is_kept_until_it_is_heard_of() {
 
 #[test]
 fn entries_behind_a_snapshot_stay_for_a_member_that_takes_it_in_and_for_no_other() {
-    let behind = |arrived: Option<bool>, is_removed: bool| {
+    let retains_entries = |delivered: Option<bool>, is_removed: bool| {
         let mut group = lagging();
         offered(&mut group);
-        group.cut.insert(3);
-        if let Some(arrived) = arrived {
-            group.at(1).node.report_snapshot(3, arrived);
+        group.partitioned.insert(3);
+        if let Some(delivered) = delivered {
+            group.at(1).node.report_snapshot(3, delivered);
         }
         if is_removed {
             let kind = ConfChangeKind::RemoveNode;
@@ -216,16 +216,19 @@ fn entries_behind_a_snapshot_stay_for_a_member_that_takes_it_in_and_for_no_other
         assert_eq!(group.at(1).node.commit(), 41);
         group.at(1).node.term_of(22).is_some()
     };
-    assert!(behind(None, false), "it is under way");
-    assert!(behind(Some(true), false), "it has arrived and is being taken in");
-    assert!(!behind(Some(false), false), "it did not arrive");
-    assert!(!behind(Some(true), true), "the member has left");
+    assert!(retains_entries(None, false), "the snapshot is in flight");
+    assert!(
+        retains_entries(Some(true), false),
+        "the snapshot was delivered and is being installed"
+    );
+    assert!(!retains_entries(Some(false), false), "the snapshot was not delivered");
+    assert!(!retains_entries(Some(true), true), "the member has left");
 }
 
 #[test]
 fn twice_as_many_bytes_stay_for_a_member_that_needs_a_newer_snapshot() {
     let large = Bytes::from(vec![0; 100 << 20]);
-    let are_600_mib_kept = |group: &mut Group| {
+    let retains_600_mib = |group: &mut Group| {
         let snapshot = group.at(1).node.commit();
         for _ in 0..6 {
             group.at(1).node.propose([large.clone()]).unwrap();
@@ -242,9 +245,9 @@ fn twice_as_many_bytes_stay_for_a_member_that_needs_a_newer_snapshot() {
     let mut group = lagging();
     offered(&mut group);
     offer_again(&mut group);
-    assert!(!are_600_mib_kept(&mut group), "the same snapshot was offered twice");
+    assert!(!retains_600_mib(&mut group), "the same snapshot was offered twice");
     offer_again(&mut group);
-    assert!(are_600_mib_kept(&mut group));
+    assert!(retains_600_mib(&mut group));
 }
 
 #[derive(Debug, Clone, Default)]
@@ -287,7 +290,7 @@ fn after_a_long_snapshot() -> (Group, Arc<Mutex<Spilled>>) {
     group.at(1).node.limit_memory(usize::MAX, 50);
     group.at(1).node.set_spill(Box::new(spill.clone()));
     let snapshot = offered(&mut group);
-    group.at(1).wanted.clear();
+    group.at(1).snapshots_wanted.clear();
     for round in 0..40 {
         group.propose(1, &format!("during {round}"));
         group.run();
@@ -314,7 +317,7 @@ fn a_member_catches_up_from_the_spill_however_long_that_takes() {
         spilled.lock().unwrap().readable = readable;
         write_after(&mut group, 20);
     }
-    assert_eq!(group.at(1).wanted, []);
+    assert_eq!(group.at(1).snapshots_wanted, []);
     let expected = group.at(1).texts().split_off(20);
     assert_eq!(group.at(3).texts(), expected);
     assert_eq!(spilled.lock().unwrap().entries, []);
@@ -328,7 +331,7 @@ fn a_member_gets_another_snapshot_if_the_spill_fails_or_it_makes_no_progress() {
         for _ in 0..3 {
             write_after(&mut group, seconds);
         }
-        assert_eq!(group.at(1).wanted.first(), Some(&3));
+        assert_eq!(group.at(1).snapshots_wanted.first(), Some(&3));
         assert_eq!(spilled.lock().unwrap().entries, []);
     }
 }

@@ -51,8 +51,8 @@ impl Node {
 /// Opens or creates the WAL, for a store that has applied up to `applied`.
 fn open(disk: &SimDisk, applied: &SnapshotMark) -> Result<Node, Error> {
     let (wal, hard_state, entries) = if etched_wal::exists(disk, dir())? {
-        let (wal, found) = Wal::open(disk.clone(), dir(), applied, &options())?;
-        (wal, found.hard_state, found.entries)
+        let (wal, contents) = Wal::open(disk.clone(), dir(), applied, &options())?;
+        (wal, contents.hard_state, contents.entries)
     } else {
         let wal = Wal::create(disk.clone(), dir(), b"metadata", &options())?;
         (wal, Default::default(), Vec::new())
@@ -99,7 +99,7 @@ fn texts(entries: &[Entry]) -> Vec<String> {
 fn a_sole_voter_leads_after_its_vote_and_may_answer_reads_after_its_first_entry() {
     let mut node = open(&SimDisk::new(), &SnapshotMark::default()).expect("a fresh log");
     assert!(!node.node.is_sole_leader());
-    node.node.campaign().expect("nobody else votes");
+    node.node.campaign().expect("a sole voter can campaign");
     let output = node.advance().expect("the disk works");
     assert_eq!(output.soft_state.map(|state| (state.leader, state.role)), Some((ID, Role::Leader)));
     assert_eq!(output.committed.len(), 1, "the empty entry of the term");
@@ -120,7 +120,7 @@ fn a_batch_is_committed_with_one_sync() {
 #[test]
 fn a_node_that_does_not_lead_takes_no_proposal() {
     let mut node = open(&SimDisk::new(), &SnapshotMark::default()).expect("a fresh log");
-    assert!(!node.node.propose([Bytes::from_static(b"a")]).expect("no fault"));
+    assert!(!node.node.propose([Bytes::from_static(b"a")]).expect("no disk fault is injected"));
 }
 
 #[test]
@@ -136,23 +136,29 @@ fn run_until_crash(crash_at: u64, loss: Loss) {
     let disk = SimDisk::new();
     disk.crash_after(crash_at);
     let mut proposed = Vec::new();
-    let mut answered = Vec::new();
+    let mut acknowledged = Vec::new();
     let _ = (|| -> Result<(), Error> {
         let mut node = open(&disk, &SnapshotMark::default())?;
         lead(&mut node)?;
         for round in 0..100 {
             let text = format!("{round:03}{}", "x".repeat(100));
             proposed.push(text.clone());
-            answered.extend(texts(&propose(&mut node, &[&text])?));
+            acknowledged.extend(texts(&propose(&mut node, &[&text])?));
         }
         Ok(())
     })();
     disk.restart(loss);
-    let mut node =
-        open(&disk, &SnapshotMark::default()).expect("what a crash leaves can be opened");
-    let found = texts(&lead(&mut node).expect("the disk works again"));
-    assert!(found.len() >= answered.len(), "crash at {crash_at}: an answered entry is lost");
-    assert_eq!(found, proposed[..found.len()], "crash at {crash_at}: not what was proposed");
+    let mut node = open(&disk, &SnapshotMark::default()).expect("the WAL opens after a crash");
+    let recovered = texts(&lead(&mut node).expect("the disk works again"));
+    assert!(
+        recovered.len() >= acknowledged.len(),
+        "crash at {crash_at}: an acknowledged entry is lost"
+    );
+    assert_eq!(
+        recovered,
+        proposed[..recovered.len()],
+        "crash at {crash_at}: the entries differ from the proposals"
+    );
     let after = propose(&mut node, &["after"]).expect("the disk works again");
     assert_eq!(texts(&after), ["after"]);
 }
@@ -177,8 +183,8 @@ fn a_checkpoint_shortens_the_log_and_the_rest_is_replayed() {
     assert_eq!(texts(&lead(&mut node).expect("the disk works")), ["behind the checkpoint"]);
     drop(node);
     disk.restart(Loss::Unsynced);
-    let gone = open(&disk, &SnapshotMark::default()).err();
-    assert!(matches!(gone, Some(Error::Wal(_))), "the beginning of the log is gone: {gone:?}");
+    let error = open(&disk, &SnapshotMark::default()).err();
+    assert!(matches!(error, Some(Error::Wal(_))), "the start of the log was removed: {error:?}");
 }
 
 #[test]

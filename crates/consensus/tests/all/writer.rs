@@ -67,7 +67,7 @@ fn a_commit_index_and_a_checkpoint_are_written_once() {
 #[test]
 fn entries_stay_for_slow_followers_up_to_a_quarter_of_the_free_space() {
     // Each entry fills a segment and is followed by a checkpoint. Returns the number of segments that remain.
-    let segments = |kept: u64, free: Option<usize>| {
+    let segments = |catch_up_entries: u64, free: Option<usize>| {
         let disk = SimDisk::new();
         let mut writer = writer(&disk);
         for index in 1..=10 {
@@ -76,7 +76,7 @@ fn entries_stay_for_slow_followers_up_to_a_quarter_of_the_free_space() {
             append.entries[0].data = vec![7; SEGMENT].into();
             writer.write(&append).unwrap();
             disk.set_capacity(free.map(|free| disk.reserved_bytes() + free as u64));
-            writer.checkpointed(&mark(index), kept).unwrap();
+            writer.checkpointed(&mark(index), catch_up_entries).unwrap();
             writer.finish_removal().unwrap();
         }
         disk.list(Path::new(DIR)).unwrap().iter().filter(|name| name.ends_with(".wal")).count()

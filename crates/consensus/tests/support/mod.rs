@@ -26,7 +26,7 @@ pub(crate) struct Member {
     pub(crate) applied: Vec<Entry>,
     pub(crate) reads: Vec<ReadState>,
     pub(crate) soft_states: Vec<SoftState>,
-    pub(crate) wanted: Vec<u64>,
+    pub(crate) snapshots_wanted: Vec<u64>,
     /// Indexes of the installed snapshots.
     pub(crate) installed: Vec<u64>,
     /// Whether snapshot installation is deferred until the test allows it.
@@ -71,7 +71,7 @@ impl Member {
             applied: Vec::new(),
             reads: Vec::new(),
             soft_states: Vec::new(),
-            wanted: Vec::new(),
+            snapshots_wanted: Vec::new(),
             installed: Vec::new(),
             holds_install: false,
         }
@@ -82,19 +82,19 @@ impl Member {
         let mut messages = Vec::new();
         loop {
             let output = self.node.advance();
-            let more = self.take(output, &mut messages);
-            if !more {
+            let has_more = self.take(output, &mut messages);
+            if !has_more {
                 return messages;
             }
         }
     }
 
     fn take(&mut self, output: Output, messages: &mut Vec<Message>) -> bool {
-        let more = output.append.is_some() || !output.committed.is_empty();
+        let has_more = output.append.is_some() || !output.committed.is_empty();
         messages.extend(output.messages);
         self.soft_states.extend(output.soft_state);
         self.reads.extend(output.read_states);
-        self.wanted.extend(output.snapshots_wanted);
+        self.snapshots_wanted.extend(output.snapshots_wanted);
         if let Some(mark) = output.snapshot {
             self.installed.push(mark.index);
             if !self.holds_install {
@@ -115,7 +115,7 @@ impl Member {
             self.node.applied(last.index);
         }
         self.applied.extend(output.committed);
-        more
+        has_more
     }
 
     /// Completes all pending appends.
@@ -138,7 +138,7 @@ pub(crate) struct Group {
     pub(crate) members: BTreeMap<u64, Member>,
     pub(crate) wire: VecDeque<Message>,
     /// Partitioned members. Messages to and from them are dropped.
-    pub(crate) cut: BTreeSet<u64>,
+    pub(crate) partitioned: BTreeSet<u64>,
     /// Messages that `run_holding` has withheld from delivery.
     pub(crate) held: Vec<Message>,
     pub(crate) now: Duration,
@@ -167,17 +167,19 @@ impl Group {
         self.run_holding(|_| false);
     }
 
-    /// Delivers messages until none are in flight. Messages that match `holds` are diverted to `held`.
-    pub(crate) fn run_holding(&mut self, holds: impl Fn(&Message) -> bool) {
+    /// Delivers messages until none are in flight. Messages that match `should_hold` are diverted to `held`.
+    pub(crate) fn run_holding(&mut self, should_hold: impl Fn(&Message) -> bool) {
         loop {
             for member in self.members.values_mut() {
                 self.wire.extend(member.drain());
             }
             let Some(message) = self.wire.pop_front() else { return };
-            if self.cut.contains(&message.from()) || self.cut.contains(&message.to()) {
+            if self.partitioned.contains(&message.from())
+                || self.partitioned.contains(&message.to())
+            {
                 continue;
             }
-            if holds(&message) {
+            if should_hold(&message) {
                 self.held.push(message);
             } else if let Some(member) = self.members.get_mut(&message.to()) {
                 let _ = member.node.step(message);
@@ -202,7 +204,7 @@ impl Group {
                 return *id;
             }
         }
-        panic!("nobody leads");
+        panic!("no leader was elected");
     }
 
     pub(crate) fn propose(&mut self, id: u64, text: &str) -> bool {

@@ -122,12 +122,12 @@ pub struct RealFile {
 
 impl DiskFile for RealFile {
     fn read_at(&self, mut offset: u64, mut buf: &mut [u8]) -> io::Result<usize> {
-        let mut done = 0;
+        let mut bytes_read = 0;
         while !buf.is_empty() {
             match self.file.read_at(buf, offset) {
                 Ok(0) => break,
                 Ok(read) => {
-                    done += read;
+                    bytes_read += read;
                     offset += read as u64;
                     buf = &mut buf[read..];
                 }
@@ -135,7 +135,7 @@ impl DiskFile for RealFile {
                 Err(error) => return Err(error),
             }
         }
-        Ok(done)
+        Ok(bytes_read)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

@@ -26,12 +26,12 @@ type Fault = dyn Fn(Operation, &str) -> io::Result<()> + Send + Sync;
 
 /// Real files with a fault hook, which is called with the operation and file name before each operation.
 #[derive(Clone, Default)]
-struct Faulty {
+struct FaultyDisk {
     fault: Arc<Mutex<Option<Arc<Fault>>>>,
     free_bytes: Option<u64>,
 }
 
-impl Faulty {
+impl FaultyDisk {
     fn set(&self, fault: impl Fn(Operation, &str) -> io::Result<()> + Send + Sync + 'static) {
         *self.fault.lock().unwrap() = Some(Arc::new(fault));
     }
@@ -63,7 +63,7 @@ impl Faulty {
     }
 }
 
-impl Disk for Faulty {
+impl Disk for FaultyDisk {
     type File = RealFile;
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<RealFile> {
@@ -109,7 +109,7 @@ impl Disk for Faulty {
 
 /// A directory for a log.
 struct LogDirectory {
-    disk: Faulty,
+    disk: FaultyDisk,
     options: Options,
     dir: PathBuf,
     _temp: TempDir,
@@ -119,15 +119,15 @@ impl LogDirectory {
     fn new() -> Self {
         let temp = tempfile::tempdir().unwrap();
         let options = Options { segment_bytes: SEGMENT, ..Options::default() };
-        Self { disk: Faulty::default(), options, dir: temp.path().join("wal"), _temp: temp }
+        Self { disk: FaultyDisk::default(), options, dir: temp.path().join("wal"), _temp: temp }
     }
 
     fn with_threads() -> Self {
-        let place = Self::new();
-        Self { options: Options { background_threads: true, ..place.options }, ..place }
+        let log_dir = Self::new();
+        Self { options: Options { background_threads: true, ..log_dir.options }, ..log_dir }
     }
 
-    fn create(&self) -> Result<Wal<Faulty>, Error> {
+    fn create(&self) -> Result<Wal<FaultyDisk>, Error> {
         Wal::create(self.disk.clone(), &self.dir, b"\x08\x01", &self.options)
     }
 
@@ -137,14 +137,14 @@ impl LogDirectory {
 }
 
 /// Appends one committed entry.
-fn append(wal: &mut Wal<Faulty>, bytes: u64) -> Result<(), Error> {
+fn append(wal: &mut Wal<FaultyDisk>, bytes: u64) -> Result<(), Error> {
     let index = wal.last_index() + 1;
     let entry = Entry { term: 1, index, data: vec![7; bytes as usize].into(), ..Entry::default() };
     wal.save(Some(&HardState { term: 1, vote: 1, commit: index }), &[entry], false)
 }
 
 /// Fills the current segment, and writes a snapshot mark to the next segment. Returns the index of the snapshot.
-fn outdate_a_segment(wal: &mut Wal<Faulty>) -> u64 {
+fn make_segment_obsolete(wal: &mut Wal<FaultyDisk>) -> u64 {
     append(wal, SEGMENT).unwrap();
     append(wal, 1).unwrap();
     let conf_state = Some(ConfState { voters: vec![1], ..ConfState::default() });
@@ -161,9 +161,9 @@ fn kind_of<T>(result: Result<T, Error>) -> ErrorKind {
 
 #[test]
 fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
-    let place = LogDirectory::new();
-    place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
-    let mut wal = place.create().unwrap();
+    let log_dir = LogDirectory::new();
+    log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
+    let mut wal = log_dir.create().unwrap();
     assert!(!wal.next_is_reserved());
     let error = loop {
         assert_eq!(wal.bytes_until_full(), Some(SEGMENT - wal.appended_bytes()));
@@ -174,8 +174,8 @@ fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
     };
     assert!(error.is_disk_full());
     assert!(error.to_string().ends_with("free space on that file system"));
-    let beyond = wal.appended_bytes().checked_sub(SEGMENT / 4 * 3).unwrap();
-    assert!(beyond <= SEGMENT / 32 + 100, "{beyond}");
+    let excess = wal.appended_bytes().checked_sub(SEGMENT / 4 * 3).unwrap();
+    assert!(excess <= SEGMENT / 32 + 100, "{excess}");
     // A hard state that is still buffered counts too.
     wal.save(Some(&HardState { term: 1, vote: 1, commit: wal.last_index() }), &[], false).unwrap();
     assert_eq!(wal.bytes_until_full(), Some(SEGMENT - wal.appended_bytes()));
@@ -183,32 +183,32 @@ fn a_full_disk_is_reported_when_three_quarters_of_the_last_segment_are_used() {
 
 #[test]
 fn a_full_disk_is_reported_at_once_if_the_largest_write_may_not_fit() {
-    let place = LogDirectory::new();
-    place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
-    let mut wal = place.create().unwrap();
-    let left = wal.bytes_until_full().unwrap();
-    assert_eq!(kind_of(wal.reserve_next(left)), ErrorKind::StorageFull);
-    wal.reserve_next(left - 1).unwrap();
+    let log_dir = LogDirectory::new();
+    log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
+    let mut wal = log_dir.create().unwrap();
+    let remaining = wal.bytes_until_full().unwrap();
+    assert_eq!(kind_of(wal.reserve_next(remaining)), ErrorKind::StorageFull);
+    wal.reserve_next(remaining - 1).unwrap();
 }
 
 #[test]
 fn a_full_disk_is_asked_again_after_a_32nd_of_a_segment_or_after_a_removal() {
-    let full = || {
-        let place = LogDirectory::new();
-        place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
-        let mut wal = place.create().unwrap();
+    let full_log = || {
+        let log_dir = LogDirectory::new();
+        log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
+        let mut wal = log_dir.create().unwrap();
         append(&mut wal, 1000).unwrap();
         wal.reserve_next(1).unwrap();
-        place.disk.set(|_, _| Ok(()));
-        (place, wal)
+        log_dir.disk.set(|_, _| Ok(()));
+        (log_dir, wal)
     };
-    let (_place, mut wal) = full();
+    let (_log_dir, mut wal) = full_log();
     for (bytes, is_reserved) in [(SEGMENT / 64, false), (SEGMENT / 64, true)] {
         append(&mut wal, bytes).unwrap();
         wal.reserve_next(1).unwrap();
         assert_eq!(wal.next_is_reserved(), is_reserved);
     }
-    let (_place, mut wal) = full();
+    let (_log_dir, mut wal) = full_log();
     wal.finish_removal().unwrap();
     wal.reserve_next(1).unwrap();
     assert_eq!(wal.bytes_until_full(), None);
@@ -216,48 +216,54 @@ fn a_full_disk_is_asked_again_after_a_32nd_of_a_segment_or_after_a_removal() {
 
 #[test]
 fn another_failure_of_the_next_segment_is_reported_at_once_and_ends_the_log_at_its_last_byte() {
-    let place = LogDirectory::new();
-    place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::PermissionDenied);
-    let mut wal = place.create().unwrap();
+    let log_dir = LogDirectory::new();
+    log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::PermissionDenied);
+    let mut wal = log_dir.create().unwrap();
     let error = wal.reserve_next(1).unwrap_err().to_string();
     assert!(error.ends_with("the server must own the directory"), "{error}");
     assert_eq!(kind_of(append(&mut wal, SEGMENT)), ErrorKind::PermissionDenied);
-    let Err(Error::Poisoned { path }) = append(&mut wal, 1) else { panic!("it goes on") };
-    assert_eq!(path, place.dir.join(FIRST));
+    let Err(Error::Poisoned { path }) = append(&mut wal, 1) else {
+        panic!("expected the operation to fail")
+    };
+    assert_eq!(path, log_dir.dir.join(FIRST));
 }
 
 #[test]
 fn a_segment_that_could_not_be_reserved_early_is_made_when_it_is_needed() {
-    let place = LogDirectory::new();
-    place.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
-    let mut wal = place.create().unwrap();
-    place.disk.set(|_, _| Ok(()));
+    let log_dir = LogDirectory::new();
+    log_dir.disk.refuse(Operation::Open(OpenMode::Create), "0.tmp", ErrorKind::StorageFull);
+    let mut wal = log_dir.create().unwrap();
+    log_dir.disk.set(|_, _| Ok(()));
     append(&mut wal, SEGMENT).unwrap();
-    assert_eq!(place.segments(), 2);
+    assert_eq!(log_dir.segments(), 2);
 }
 
 #[test]
 fn segments_are_shorter_on_a_small_volume() {
     // A segment, plus the extra megabyte preallocated after it, occupies at most an eighth of the free space.
-    let free_for = |segment: u64| 8 * (segment + (1 << 20));
+    let space_needed = |segment: u64| 8 * (segment + (1 << 20));
     for (free, expected) in [
-        (free_for(SEGMENT), SEGMENT),
-        (free_for(SEGMENT - 1), SEGMENT / 2),
-        (free_for(SEGMENT / 4), SEGMENT / 4),
+        (space_needed(SEGMENT), SEGMENT),
+        (space_needed(SEGMENT - 1), SEGMENT / 2),
+        (space_needed(SEGMENT / 4), SEGMENT / 4),
         (0, SEGMENT / 16),
     ] {
-        let mut place = LogDirectory::new();
-        place.disk.free_bytes = Some(free);
-        assert_eq!(place.create().unwrap().free_bytes(), free);
-        assert_eq!(place.dir.join(FIRST).metadata().unwrap().len(), expected, "{free} bytes free");
+        let mut log_dir = LogDirectory::new();
+        log_dir.disk.free_bytes = Some(free);
+        assert_eq!(log_dir.create().unwrap().free_bytes(), free);
+        assert_eq!(
+            log_dir.dir.join(FIRST).metadata().unwrap().len(),
+            expected,
+            "{free} bytes free"
+        );
     }
 }
 
 #[test]
 fn no_write_waits_while_the_next_segment_is_reserved() {
-    let place = LogDirectory::with_threads();
-    let gate = place.disk.delay(Operation::Open(OpenMode::Create));
-    let mut wal = place.create().unwrap();
+    let log_dir = LogDirectory::with_threads();
+    let gate = log_dir.disk.delay(Operation::Open(OpenMode::Create));
+    let mut wal = log_dir.create().unwrap();
     wal.reserve_next(1).unwrap();
     append(&mut wal, 1).unwrap();
     assert!(!wal.next_is_reserved());
@@ -266,60 +272,62 @@ fn no_write_waits_while_the_next_segment_is_reserved() {
 
 #[test]
 fn no_write_waits_while_segments_are_removed_and_a_later_release_is_not_forgotten() {
-    let place = LogDirectory::with_threads();
-    let mut wal = place.create().unwrap();
-    let gate = place.disk.delay(Operation::Remove);
-    let first = outdate_a_segment(&mut wal);
+    let log_dir = LogDirectory::with_threads();
+    let mut wal = log_dir.create().unwrap();
+    let gate = log_dir.disk.delay(Operation::Remove);
+    let first = make_segment_obsolete(&mut wal);
     assert_eq!(wal.release_to(first).unwrap().len(), 1);
-    let second = outdate_a_segment(&mut wal);
-    assert!(wal.release_to(second).unwrap().is_empty(), "the thread is busy");
-    assert_eq!(place.segments(), 3);
+    let second = make_segment_obsolete(&mut wal);
+    assert!(wal.release_to(second).unwrap().is_empty(), "the removal thread is busy");
+    assert_eq!(log_dir.segments(), 3);
     drop(gate);
     wal.finish_removal().unwrap();
-    assert_eq!(place.segments(), 1);
+    assert_eq!(log_dir.segments(), 1);
 }
 
 #[test]
 fn a_segment_that_cannot_be_removed_is_reported_unless_it_is_gone() {
     for (kind, is_reported) in [(ErrorKind::PermissionDenied, true), (ErrorKind::NotFound, false)] {
-        let place = LogDirectory::with_threads();
-        let mut wal = place.create().unwrap();
-        let index = outdate_a_segment(&mut wal);
-        place.disk.refuse(Operation::Remove, ".wal", kind);
+        let log_dir = LogDirectory::with_threads();
+        let mut wal = log_dir.create().unwrap();
+        let index = make_segment_obsolete(&mut wal);
+        log_dir.disk.refuse(Operation::Remove, ".wal", kind);
         wal.release_to(index).unwrap();
         assert_eq!(wal.finish_removal().is_err(), is_reported, "{kind}");
         drop(wal);
-        assert_eq!(etched_wal::remove(&place.disk, &place.dir).is_err(), is_reported, "{kind}");
+        assert_eq!(etched_wal::remove(&log_dir.disk, &log_dir.dir).is_err(), is_reported, "{kind}");
     }
 }
 
 #[test]
 fn a_creation_continues_an_interrupted_one_but_reports_other_errors() {
-    let place = LogDirectory::new();
+    let log_dir = LogDirectory::new();
     for (operation, name) in [
         (Operation::List, "wal"),
         (Operation::List, "wal.tmp"),
         (Operation::Open(OpenMode::CreateNew), "0.tmp"),
     ] {
-        place.disk.refuse(operation, name, ErrorKind::PermissionDenied);
-        assert_eq!(kind_of(place.create()), ErrorKind::PermissionDenied, "{operation:?} {name}");
+        log_dir.disk.refuse(operation, name, ErrorKind::PermissionDenied);
+        assert_eq!(kind_of(log_dir.create()), ErrorKind::PermissionDenied, "{operation:?} {name}");
     }
-    place.disk.set(|_, _| Ok(()));
-    std::fs::write(place.dir.join("0.tmp"), "half a head").unwrap();
-    place.create().unwrap();
+    log_dir.disk.set(|_, _| Ok(()));
+    std::fs::write(log_dir.dir.join("0.tmp"), "half a head").unwrap();
+    log_dir.create().unwrap();
 }
 
 #[test]
 fn a_reader_lists_the_segments_again_if_one_has_gone_but_not_for_ever() {
-    let place = LogDirectory::new();
-    drop(place.create().unwrap());
+    let log_dir = LogDirectory::new();
+    drop(log_dir.create().unwrap());
     let read = |kind: ErrorKind, failures: u32| {
-        let left = Mutex::new(0..failures);
-        place.disk.set(move |operation, _| match operation {
-            Operation::Open(_) if left.lock().unwrap().next().is_some() => Err(kind.into()),
+        let failures_left = Mutex::new(0..failures);
+        log_dir.disk.set(move |operation, _| match operation {
+            Operation::Open(_) if failures_left.lock().unwrap().next().is_some() => {
+                Err(kind.into())
+            }
             _ => Ok(()),
         });
-        etched_wal::read(&place.disk, &place.dir, &SnapshotMark::default(), 0)
+        etched_wal::read(&log_dir.disk, &log_dir.dir, &SnapshotMark::default(), 0)
     };
     read(ErrorKind::NotFound, 7).unwrap();
     assert_eq!(kind_of(read(ErrorKind::NotFound, 8)), ErrorKind::NotFound);
@@ -328,15 +336,16 @@ fn a_reader_lists_the_segments_again_if_one_has_gone_but_not_for_ever() {
 
 #[test]
 fn a_file_that_cannot_be_written_is_still_read() {
-    let place = LogDirectory::new();
-    drop(place.create().unwrap());
+    let log_dir = LogDirectory::new();
+    drop(log_dir.create().unwrap());
     for (kind, is_read) in [
         (ErrorKind::ReadOnlyFilesystem, true),
         (ErrorKind::PermissionDenied, true),
         (ErrorKind::Other, false),
     ] {
-        place.disk.refuse(Operation::Open(OpenMode::Write), ".wal", kind);
-        let size = open_to_read(&place.disk, &place.dir.join(FIRST)).and_then(|file| file.size());
+        log_dir.disk.refuse(Operation::Open(OpenMode::Write), ".wal", kind);
+        let size =
+            open_to_read(&log_dir.disk, &log_dir.dir.join(FIRST)).and_then(|file| file.size());
         assert_eq!(size.ok(), is_read.then_some(SEGMENT), "{kind}");
     }
 }

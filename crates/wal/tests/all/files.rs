@@ -16,7 +16,7 @@ fn names_are_made_and_removed_and_their_errors_are_reported() {
     RealDisk.create_new_dir(&dir).unwrap();
     assert_eq!(RealDisk.create_new_dir(&dir).unwrap_err().kind(), ErrorKind::AlreadyExists);
     RealDisk.remove_dir(&dir).unwrap();
-    RealDisk.remove_dir(&dir).expect("it may be gone");
+    RealDisk.remove_dir(&dir).expect("removing a missing directory succeeds");
     assert_eq!(RealDisk.sync_dir(&dir).unwrap_err().kind(), ErrorKind::NotFound);
     std::fs::write(&file, "bytes").unwrap();
     RealDisk.link(&file, &link).unwrap();

@@ -145,17 +145,17 @@ fn a_log_that_is_only_read_stays_as_it_is_torn_end_included() {
     assert!(matches!(read(&RealDisk, &dir, &mark(20), 0), Err(Error::Locked { .. })));
     drop(wal);
     let last = dir.join(names(&dir).pop().unwrap());
-    let whole = std::fs::read(&last).unwrap();
-    let used = whole.iter().rposition(|byte| *byte != 0).unwrap();
-    let torn = [&whole[..used + 8 - used % 8], &[0x50, 0, 0, 0, 0, 0, 0, 0, 7]].concat();
+    let intact = std::fs::read(&last).unwrap();
+    let used = intact.iter().rposition(|byte| *byte != 0).unwrap();
+    let torn = [&intact[..used + 8 - used % 8], &[0x50, 0, 0, 0, 0, 0, 0, 0, 7]].concat();
     std::fs::write(&last, &torn).unwrap();
     let listed = names(&dir);
-    let said = read(&RealDisk, &dir, &mark(20), 0).unwrap();
+    let contents = read(&RealDisk, &dir, &mark(20), 0).unwrap();
     assert_eq!((names(&dir), std::fs::read(&last).unwrap()), (listed, torn.clone()));
-    assert_eq!(said.entries.first().map(|entry| entry.index), Some(21));
+    assert_eq!(contents.entries.first().map(|entry| entry.index), Some(21));
     let (_wal, opened) = open(&dir, &mark(20)).unwrap();
     assert_eq!(std::fs::read(&opened.repair.as_ref().unwrap().broken).unwrap(), torn);
-    assert_eq!(said, etched_wal::Contents { repair: None, ..opened });
+    assert_eq!(contents, etched_wal::Contents { repair: None, ..opened });
 }
 
 #[test]
@@ -164,13 +164,13 @@ fn of_entries_that_the_store_has_only_the_newest_are_given_and_none_without_its_
     three_segments(&mut wal);
     // Some entries up to the applied index overwrite earlier ones.
     let newer = |index, bytes| Entry { term: 2, ..entry(index, bytes) };
-    let wrong: Vec<_> = (41..=60).map(|index| entry(index, 3000)).collect();
-    wal.save(None, &wrong, true).unwrap();
-    let right: Vec<_> = (41..=50).map(|index| newer(index, 500)).collect();
-    wal.save(Some(&HardState { term: 2, vote: 7, commit: 50 }), &right, true).unwrap();
+    let overwritten: Vec<_> = (41..=60).map(|index| entry(index, 3000)).collect();
+    wal.save(None, &overwritten, true).unwrap();
+    let replacements: Vec<_> = (41..=50).map(|index| newer(index, 500)).collect();
+    wal.save(Some(&HardState { term: 2, vote: 7, commit: 50 }), &replacements, true).unwrap();
     drop(wal);
-    let all: Vec<_> = (1..=40).map(|index| entry(index, 1000)).chain(right).collect();
-    for (known, known_bytes, first) in [
+    let entries: Vec<_> = (1..=40).map(|index| entry(index, 1000)).chain(replacements).collect();
+    for (applied_index, applied_bytes_max, first) in [
         (0, 0, 1),
         (48, 0, 49),
         (48, 3999, 42),
@@ -181,14 +181,15 @@ fn of_entries_that_the_store_has_only_the_newest_are_given_and_none_without_its_
         (48, Options::default().applied_bytes_max, 1),
         (50, 0, 51),
     ] {
-        let options = Options { applied_index: known, applied_bytes_max: known_bytes, ..options() };
+        let options = Options { applied_index, applied_bytes_max, ..options() };
         let at = SnapshotMark::default();
         let (wal, contents) = Wal::open(RealDisk, &dir, &at, &options).unwrap();
-        let case = format!("{known_bytes} bytes up to {known}");
-        assert_eq!(contents.entries, all[first - 1..], "{case}");
-        let before = first
-            .checked_sub(2)
-            .map_or(EntryId::default(), |at| EntryId { index: all[at].index, term: all[at].term });
+        let case = format!("{applied_bytes_max} bytes up to {applied_index}");
+        assert_eq!(contents.entries, entries[first - 1..], "{case}");
+        let before = first.checked_sub(2).map_or(EntryId::default(), |at| EntryId {
+            index: entries[at].index,
+            term: entries[at].term,
+        });
         assert_eq!((contents.prev_entry, wal.last_index()), (before, 50), "{case}");
     }
 }
@@ -213,7 +214,7 @@ fn a_log_is_not_opened_before_a_mark_that_took_its_place() {
     assert_eq!(valid(), [SnapshotMark::default(), mark(35)]);
     // A snapshot from another member: the entries up to it are not in the local log.
     wal.save_snapshot(&mark(100)).unwrap();
-    assert_eq!(valid(), [SnapshotMark::default(), mark(35)], "it is not committed yet");
+    assert_eq!(valid(), [SnapshotMark::default(), mark(35)], "the newer mark is not committed yet");
     wal.save(Some(&state(100)), &[], true).unwrap();
     assert_eq!(valid(), [mark(100)]);
     wal.save(Some(&state(102)), &[entry(101, 5), entry(102, 5)], true).unwrap();
@@ -283,8 +284,8 @@ fn a_creation_that_was_interrupted_starts_over_and_one_under_way_is_respected() 
     let dir = temp.path().join("wal");
     let building = temp.path().join("wal.tmp");
     RealDisk.create_dir(&building).unwrap();
-    let left = building.join("0000000000000000-0000000000000000.wal");
-    let file = RealDisk.open(&left, OpenMode::CreateNew).unwrap();
+    let leftover = building.join("0000000000000000-0000000000000000.wal");
+    let file = RealDisk.open(&leftover, OpenMode::CreateNew).unwrap();
     assert!(file.try_lock_segment().unwrap());
     let refused = Wal::create(RealDisk, &dir, METADATA, &options()).unwrap_err();
     assert!(matches!(refused, Error::Locked { .. }), "{refused}");
@@ -309,10 +310,10 @@ fn opening_a_log_removes_nothing_beside_it() {
 #[test]
 fn a_log_is_made_beside_its_name_however_that_is_spelled() {
     let temp = tempfile::tempdir().unwrap();
-    for spelled in ["a/wal/", "b//wal//", "c/wal/.", "./d/wal"] {
-        let dir = temp.path().join(spelled);
+    for spelling in ["a/wal/", "b//wal//", "c/wal/.", "./d/wal"] {
+        let dir = temp.path().join(spelling);
         Wal::create(RealDisk, &dir, METADATA, &options()).unwrap().close().unwrap();
-        assert_eq!(names(dir.parent().unwrap()), ["wal"], "{spelled}");
+        assert_eq!(names(dir.parent().unwrap()), ["wal"], "{spelling}");
         open(&dir, &SnapshotMark::default()).unwrap();
     }
 }
@@ -323,9 +324,9 @@ fn a_creation_that_fails_leaves_nothing() {
     let volume = temp.path().join("volume");
     std::fs::create_dir(&volume).unwrap();
     std::fs::write(volume.join("notes"), "of somebody").unwrap();
-    let endless = Options { segment_bytes: 1 << 62, ..options() };
+    let oversized = Options { segment_bytes: 1 << 62, ..options() };
     for dir in [volume.clone(), temp.path().join("wal")] {
-        let refused = Wal::create(RealDisk, &dir, METADATA, &endless).unwrap_err();
+        let refused = Wal::create(RealDisk, &dir, METADATA, &oversized).unwrap_err();
         assert!(matches!(refused, Error::Io { action: "reserve space for", .. }), "{refused}");
     }
     assert_eq!((names(temp.path()), names(&volume)), (vec!["volume".into()], vec!["notes".into()]));
@@ -341,17 +342,17 @@ fn a_log_is_made_inside_what_is_there_and_links_are_followed() {
     link("fast", "link");
     link("fast/not/yet", "early");
     link("endless", "endless");
-    for (dir, place) in [("volume", "volume"), ("link", "fast"), ("early", "fast/not/yet")] {
+    for (dir, target) in [("volume", "volume"), ("link", "fast"), ("early", "fast/not/yet")] {
         let mut wal = Wal::create(RealDisk, &at(dir), METADATA, &options()).unwrap();
         wal.save(Some(&state(1)), &[entry(1, 9)], false).unwrap();
         wal.close().unwrap();
         assert!(
-            names(&at(place)).contains(&"0000000000000000-0000000000000000.wal".into()),
+            names(&at(target)).contains(&"0000000000000000-0000000000000000.wal".into()),
             "{dir}"
         );
         assert_eq!(open(&at(dir), &SnapshotMark::default()).unwrap().1.entries.len(), 1, "{dir}");
-        let again = Wal::create(RealDisk, &at(dir), METADATA, &options()).unwrap_err();
-        assert!(matches!(again, Error::Exists { .. }), "{again}");
+        let error = Wal::create(RealDisk, &at(dir), METADATA, &options()).unwrap_err();
+        assert!(matches!(error, Error::Exists { .. }), "{error}");
     }
     assert!(
         at("volume/lost+found").is_dir() && at("link").is_symlink() && at("early").is_symlink()
@@ -368,9 +369,9 @@ fn a_segment_has_one_lock_and_that_is_etcds() {
     let segment = dir.join("0000000000000000-0000000000000000.wal");
     let inode = std::os::unix::fs::MetadataExt::ino(&segment.metadata().unwrap());
     let locks = std::fs::read_to_string("/proc/locks").unwrap();
-    let on_it: Vec<&str> =
+    let file_locks: Vec<&str> =
         locks.lines().filter(|line| line.contains(&format!(":{inode} "))).collect();
-    assert!(matches!(on_it[..], [lock] if lock.contains("OFDLCK")), "{on_it:?}");
+    assert!(matches!(file_locks[..], [lock] if lock.contains("OFDLCK")), "{file_locks:?}");
     drop(wal);
     // The kind of lock that earlier etched releases take.
     let file = std::fs::OpenOptions::new().write(true).open(&segment).unwrap();

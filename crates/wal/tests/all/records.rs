@@ -140,8 +140,8 @@ fn a_lost_sector_is_a_torn_write_only_in_the_last_segment() {
         change(&segments(temp.path())[0], |bytes| bytes[512..1024].fill(0));
         let errors = [valid_snapshots(&RealDisk, temp.path()).err(), contents(temp.path()).err()];
         for error in errors {
-            let names_the_first = error.map(|error| error.to_string().contains("0000.wal"));
-            assert_eq!(names_the_first, (!is_last).then_some(true));
+            let names_first_segment = error.map(|error| error.to_string().contains("0000.wal"));
+            assert_eq!(names_first_segment, (!is_last).then_some(true));
         }
     }
 }

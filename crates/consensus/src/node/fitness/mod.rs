@@ -92,7 +92,7 @@ pub(super) struct Fitness {
     probe_passed_at: BTreeMap<u64, Duration>,
     offer_request: Option<OfferRequest>,
     can_lead: bool,
-    leading: Option<LeaderState>,
+    leader_state: Option<LeaderState>,
     resigned_at: Option<Duration>,
 }
 
@@ -123,7 +123,7 @@ struct LeaderState {
     link_check: Option<LinkCheck>,
     requests_offers: bool,
     /// The leadership is not transferred before this time.
-    stays_until: Duration,
+    no_transfer_until: Duration,
     /// The last time at which this leader showed signs of being unfit.
     last_trouble_at: Duration,
 }
@@ -148,21 +148,21 @@ struct LinkCheck {
 }
 
 impl TickStats {
-    fn tick(&mut self, facts: &TickInput, heartbeat: Duration, round: Duration) {
-        let (began, ticks) =
-            self.current.map_or((facts.now, 0), |(began, ticks)| (began, ticks + 1));
-        self.current = Some((began, ticks));
-        let took = facts.now.saturating_sub(began);
-        if took >= round {
-            self.lateness.push_front((took / ticks).saturating_sub(heartbeat));
+    fn tick(&mut self, input: &TickInput, heartbeat: Duration, round: Duration) {
+        let (round_start, ticks) =
+            self.current.map_or((input.now, 0), |(round_start, ticks)| (round_start, ticks + 1));
+        self.current = Some((round_start, ticks));
+        let elapsed = input.now.saturating_sub(round_start);
+        if elapsed >= round {
+            self.lateness.push_front((elapsed / ticks).saturating_sub(heartbeat));
             self.lateness.truncate(WINDOW_ROUNDS as usize);
-            self.commits = [facts.commit, self.commits[0]];
-            self.current = Some((facts.now, 0));
+            self.commits = [input.commit, self.commits[0]];
+            self.current = Some((input.now, 0));
         }
     }
 
     fn late_rounds(&self) -> usize {
-        self.lateness.iter().take_while(|late| **late >= STARVED_LATENESS).count()
+        self.lateness.iter().take_while(|lateness| **lateness >= STARVED_LATENESS).count()
     }
 
     fn mean_lateness(&self) -> Option<Duration> {
@@ -172,28 +172,31 @@ impl TickStats {
 
 impl LeaderState {
     /// Records the voters' progress. Returns whether any voter has been stuck or silent for a round.
-    fn track_progress(&mut self, facts: &TickInput, round: Duration) -> bool {
-        let now = facts.now;
-        self.followers.retain(|id, _| facts.peers.iter().any(|(other, _)| other == id));
-        for &(id, matched) in &facts.peers {
+    fn track_progress(&mut self, input: &TickInput, round: Duration) -> bool {
+        let now = input.now;
+        self.followers.retain(|id, _| input.peers.iter().any(|(other, _)| other == id));
+        for &(id, matched) in &input.peers {
             let new =
                 Follower { matched, last_progress_at: now, last_response_at: now, offer: None };
             let follower = self.followers.entry(id).or_insert(new);
-            if matched != follower.matched || matched == facts.last {
+            if matched != follower.matched || matched == input.last {
                 follower.matched = matched;
                 follower.last_progress_at = now;
             }
         }
         self.followers
             .values()
-            .any(|one| now >= one.last_progress_at.min(one.last_response_at) + round)
+            .any(|follower| now >= follower.last_progress_at.min(follower.last_response_at) + round)
     }
 
-    /// Returns the follower with the longest log among those whose offer satisfies `fits`. Ties go to the follower that
-    /// has answered the most recent heartbeat, which is the nearest follower.
-    fn best_successor(&self, fits: impl Fn(&Follower, LeadershipOffer) -> bool) -> Option<u64> {
+    /// Returns the follower with the longest log among those whose offer satisfies `is_eligible`. Ties go to the
+    /// follower that has answered the most recent heartbeat, which is the nearest follower.
+    fn best_successor(
+        &self,
+        is_eligible: impl Fn(&Follower, LeadershipOffer) -> bool,
+    ) -> Option<u64> {
         let ranks = self.followers.iter().filter_map(|(id, follower)| {
-            let offer = follower.offer.filter(|offer| fits(follower, *offer))?;
+            let offer = follower.offer.filter(|offer| is_eligible(follower, *offer))?;
             Some((follower.matched, offer.requested_at, *id))
         });
         ranks.max().map(|(.., id)| id)
@@ -206,72 +209,75 @@ impl Fitness {
         Self { heartbeat, round, ..Self::default() }
     }
 
-    pub(super) fn tick(&mut self, facts: &TickInput) -> Option<TransferDecision> {
-        let now = facts.now;
+    pub(super) fn tick(&mut self, input: &TickInput) -> Option<TransferDecision> {
+        let now = input.now;
         let stale = STALE_ROUNDS * self.round;
-        self.pace.tick(facts, self.heartbeat, self.round);
+        self.pace.tick(input, self.heartbeat, self.round);
         self.probe_passed_at.retain(|_, at| now < *at + stale);
-        let leading = self.leading.take().filter(|leading| leading.term == facts.term);
-        self.can_lead = !facts.is_leader && self.check_can_lead(facts);
+        let leader_state =
+            self.leader_state.take().filter(|leader_state| leader_state.term == input.term);
+        self.can_lead = !input.is_leader && self.check_can_lead(input);
         // A successor must be able to form a quorum without the current leader.
-        if !facts.is_leader || facts.peers.len() <= facts.peers_for_quorum {
+        if !input.is_leader || input.peers.len() <= input.peers_for_quorum {
             return None;
         }
-        let mut leading = leading.unwrap_or_else(|| self.begin_leading(facts));
-        let verdict = self.decide_transfer(&mut leading, facts);
-        if verdict.is_some() {
+        let mut leader_state = leader_state.unwrap_or_else(|| self.begin_leading(input));
+        let decision = self.decide_transfer(&mut leader_state, input);
+        if decision.is_some() {
             self.resigned_at = Some(now);
-            leading.stays_until = now + RESIGN_COOLDOWN_ROUNDS * self.round;
+            leader_state.no_transfer_until = now + RESIGN_COOLDOWN_ROUNDS * self.round;
         }
-        self.leading = Some(leading);
-        verdict
+        self.leader_state = Some(leader_state);
+        decision
     }
 
-    fn begin_leading(&self, facts: &TickInput) -> LeaderState {
-        let TickInput { now, term, .. } = *facts;
+    fn begin_leading(&self, input: &TickInput) -> LeaderState {
+        let TickInput { now, term, .. } = *input;
         let inherits =
             self.offer_request.is_some_and(|last| self.within(YIELD_ROUNDS, last.received_at, now));
-        let stays_until = if inherits { now + INHERITED_ROUNDS * self.round } else { now };
-        LeaderState { term, stays_until, last_trouble_at: now, ..LeaderState::default() }
+        let no_transfer_until = if inherits { now + INHERITED_ROUNDS * self.round } else { now };
+        LeaderState { term, no_transfer_until, last_trouble_at: now, ..LeaderState::default() }
     }
 
     fn decide_transfer(
         &mut self,
-        leading: &mut LeaderState,
-        facts: &TickInput,
+        leader_state: &mut LeaderState,
+        input: &TickInput,
     ) -> Option<TransferDecision> {
-        let now = facts.now;
+        let now = input.now;
         let round = self.round;
-        let probes_vanish = self.check_links(leading, facts);
+        let are_probes_lost = self.check_links(leader_state, input);
         let late_rounds = self.pace.late_rounds();
-        if probes_vanish || late_rounds > 0 {
-            leading.last_trouble_at = now;
-        } else if !self.within(WINDOW_ROUNDS, leading.last_trouble_at, now) {
-            leading.stays_until = now;
+        if are_probes_lost || late_rounds > 0 {
+            leader_state.last_trouble_at = now;
+        } else if !self.within(WINDOW_ROUNDS, leader_state.last_trouble_at, now) {
+            leader_state.no_transfer_until = now;
         }
-        leading.requests_offers =
-            (probes_vanish || late_rounds >= OFFER_REQUEST_ROUNDS) && now >= leading.stays_until;
-        if !leading.requests_offers {
+        leader_state.requests_offers = (are_probes_lost || late_rounds >= OFFER_REQUEST_ROUNDS)
+            && now >= leader_state.no_transfer_until;
+        if !leader_state.requests_offers {
             return None;
         }
         // Only prompt offers count. On a link that is merely congested, heartbeats wait in the same queue as the
         // probes, so the offers are late too.
-        let prompt = leading
+        let prompt_successor = leader_state
             .best_successor(|_, offer| now <= offer.requested_at + self.heartbeat + round / 2);
-        if let Some(doubt) = leading.link_check.as_mut().filter(|_| probes_vanish) {
-            doubt.offered_ticks = if prompt.is_some() { doubt.offered_ticks + 1 } else { 0 };
-            if doubt.offered_ticks * self.heartbeat >= OFFERED_ROUNDS * round {
+        if let Some(link_check) = leader_state.link_check.as_mut().filter(|_| are_probes_lost) {
+            link_check.offered_ticks =
+                if prompt_successor.is_some() { link_check.offered_ticks + 1 } else { 0 };
+            if link_check.offered_ticks * self.heartbeat >= OFFERED_ROUNDS * round {
                 return Some(TransferDecision {
                     reason: TransferReason::LosesLargePackets,
-                    successor: prompt?,
+                    successor: prompt_successor?,
                 });
             }
         }
-        let own =
+        let local_lateness =
             *self.pace.lateness.iter().min().filter(|_| late_rounds == WINDOW_ROUNDS as usize)?;
-        let successor = leading.best_successor(|follower, offer| {
+        let successor = leader_state.best_successor(|follower, offer| {
             self.within(STALE_ROUNDS, offer.requested_at, now)
-                && offer.lateness <= SUCCESSOR_LATENESS_MAX.min(own / SUCCESSOR_LATENESS_DIVISOR)
+                && offer.lateness
+                    <= SUCCESSOR_LATENESS_MAX.min(local_lateness / SUCCESSOR_LATENESS_DIVISOR)
                 && follower.matched >= self.pace.commits[1]
         })?;
         Some(TransferDecision { reason: TransferReason::Starved, successor })
@@ -279,44 +285,44 @@ impl Fitness {
 
     /// Probes the leader's links after a follower was stuck or silent. Returns true if no quorum has responded for a
     /// round.
-    fn check_links(&mut self, leading: &mut LeaderState, facts: &TickInput) -> bool {
-        let now = facts.now;
-        if leading
+    fn check_links(&mut self, leader_state: &mut LeaderState, input: &TickInput) -> bool {
+        let now = input.now;
+        if leader_state
             .link_check
-            .take_if(|doubt| doubt.responded.len() >= facts.peers_for_quorum)
+            .take_if(|link_check| link_check.responded.len() >= input.peers_for_quorum)
             .is_some()
         {
             self.probes.1 = now + PROBE_COOLDOWN_ROUNDS * self.round;
         }
-        if leading.track_progress(facts, self.round) && now >= self.probes.1 {
-            leading.link_check.get_or_insert(LinkCheck { since: now, ..LinkCheck::default() });
+        if leader_state.track_progress(input, self.round) && now >= self.probes.1 {
+            leader_state.link_check.get_or_insert(LinkCheck { since: now, ..LinkCheck::default() });
         }
-        let Some(doubt) = &leading.link_check else { return false };
-        self.probe(facts);
-        now >= doubt.since + self.round
+        let Some(link_check) = &leader_state.link_check else { return false };
+        self.probe(input);
+        now >= link_check.since + self.round
     }
 
     /// Probes this follower's links while its leader requests offers. Returns whether this follower could lead.
-    fn check_can_lead(&mut self, facts: &TickInput) -> bool {
-        let now = facts.now;
-        let is_asked = self.offer_request.is_some_and(|last| {
-            last.term == facts.term && self.within(STALE_ROUNDS, last.received_at, now)
+    fn check_can_lead(&mut self, input: &TickInput) -> bool {
+        let now = input.now;
+        let is_offer_requested = self.offer_request.is_some_and(|last| {
+            last.term == input.term && self.within(STALE_ROUNDS, last.received_at, now)
         });
         let has_failed =
             self.resigned_at.is_some_and(|at| self.within(RESIGN_COOLDOWN_ROUNDS, at, now));
-        if !is_asked || !facts.is_willing || has_failed {
+        if !is_offer_requested || !input.is_willing || has_failed {
             return false;
         }
-        self.probe(facts);
-        other_followers(facts).filter(|id| self.probe_passed_at.contains_key(id)).count()
-            >= facts.peers_for_quorum
-            && facts.disk_wait_time < self.round / 2
-            && facts.applied >= self.pace.commits[1]
+        self.probe(input);
+        other_followers(input).filter(|id| self.probe_passed_at.contains_key(id)).count()
+            >= input.peers_for_quorum
+            && input.disk_wait_time < self.round / 2
+            && input.applied >= self.pace.commits[1]
     }
 
-    fn probe(&mut self, facts: &TickInput) {
-        if facts.now >= self.probes.1 {
-            self.probes = (other_followers(facts).collect(), facts.now + self.round);
+    fn probe(&mut self, input: &TickInput) {
+        if input.now >= self.probes.1 {
+            self.probes = (other_followers(input).collect(), input.now + self.round);
         }
     }
 
@@ -328,32 +334,37 @@ impl Fitness {
         std::mem::take(&mut self.probes.0)
     }
 
-    /// Records the result of a large probe. `took` is the duration of a successful probe, or `None` if the probe was
-    /// refused. A refusal is not evidence of packet loss.
-    pub(super) fn on_probe_result(&mut self, peer: u64, took: Option<Duration>, now: Duration) {
-        if took.is_some_and(|took| took <= self.round / 2) {
+    /// Records the result of a large probe. `round_trip` is the duration of a successful probe, or `None` if the probe
+    /// was refused. A refusal is not evidence of packet loss.
+    pub(super) fn on_probe_result(
+        &mut self,
+        peer: u64,
+        round_trip: Option<Duration>,
+        now: Duration,
+    ) {
+        if round_trip.is_some_and(|round_trip| round_trip <= self.round / 2) {
             self.probe_passed_at.insert(peer, now);
         }
-        if let Some(LeaderState { link_check: Some(doubt), .. }) = &mut self.leading {
-            doubt.responded.insert(peer);
+        if let Some(LeaderState { link_check: Some(link_check), .. }) = &mut self.leader_state {
+            link_check.responded.insert(peer);
         }
     }
 
     /// Whether the heartbeats of this leader ask for offers.
     pub(super) fn requests_offers(&self) -> bool {
-        self.leading.as_ref().is_some_and(|leading| leading.requests_offers)
+        self.leader_state.as_ref().is_some_and(|leader_state| leader_state.requests_offers)
     }
 
     /// Records an offer request from the leader of `term`.
-    pub(super) fn on_offer_request(&mut self, term: u64, asked: Duration, now: Duration) {
-        self.offer_request = Some(OfferRequest { term, sent_at: asked, received_at: now });
+    pub(super) fn on_offer_request(&mut self, term: u64, sent_at: Duration, now: Duration) {
+        self.offer_request = Some(OfferRequest { term, sent_at, received_at: now });
     }
 
     /// Returns the offer that this follower attaches to its heartbeat responses in `term`.
     pub(super) fn offer(&self, term: u64) -> Option<LeadershipOffer> {
-        let question = self.offer_request.filter(|last| self.can_lead && last.term == term)?;
+        let request = self.offer_request.filter(|last| self.can_lead && last.term == term)?;
         Some(LeadershipOffer {
-            requested_at: question.sent_at,
+            requested_at: request.sent_at,
             lateness: self.pace.mean_lateness()?,
         })
     }
@@ -365,7 +376,9 @@ impl Fitness {
         offer: Option<LeadershipOffer>,
         now: Duration,
     ) {
-        if let Some(follower) = self.leading.as_mut().and_then(|own| own.followers.get_mut(&peer)) {
+        if let Some(follower) =
+            self.leader_state.as_mut().and_then(|state| state.followers.get_mut(&peer))
+        {
             follower.last_response_at = now;
             follower.offer = offer.filter(|offer| offer.requested_at <= now);
         }
@@ -377,6 +390,6 @@ impl Fitness {
     }
 }
 
-fn other_followers(facts: &TickInput) -> impl Iterator<Item = u64> {
-    facts.peers.iter().map(|(id, _)| *id).filter(|id| *id != facts.leader)
+fn other_followers(input: &TickInput) -> impl Iterator<Item = u64> {
+    input.peers.iter().map(|(id, _)| *id).filter(|id| *id != input.leader)
 }
