@@ -17,20 +17,20 @@ const ROLE: &str = "role";
 fn main() -> Result<(), Box<dyn Error>> {
     let mut output = std::io::stdout().lock();
     for line in std::io::stdin().lock().lines() {
-        let places = granted(&line?)?;
-        writeln!(output, "{}", places.join(" "))?;
+        let positions = granted(&line?)?;
+        writeln!(output, "{}", positions.join(" "))?;
     }
     Ok(())
 }
 
 fn granted(line: &str) -> Result<Vec<String>, Box<dyn Error>> {
     let mut permissions = Vec::new();
-    for (place, key) in line.split(' ').enumerate() {
+    for (position, key) in line.split(' ').enumerate() {
         let key: u64 = key.parse()?;
         permissions.push(authpb::Permission {
             perm_type: 0,
             key: format!("key {key:08}").into(),
-            range_end: format!("z{place}").into(),
+            range_end: format!("z{position}").into(),
         });
     }
     let last = permissions.pop();
@@ -39,6 +39,8 @@ fn granted(line: &str) -> Result<Vec<String>, Box<dyn Error>> {
     let mut store = Store::restore::<&str>([], [], [row])?;
     let grant = pb::AuthRoleGrantPermissionRequest { name: ROLE.to_owned(), perm: last };
     store.grant_permission(&grant)?;
-    let places = store.role_permissions(ROLE)?.into_iter();
-    Ok(places.map(|own| String::from_utf8_lossy(&own.range_end[1..]).into_owned()).collect())
+    let positions = store.role_permissions(ROLE)?.into_iter();
+    Ok(positions
+        .map(|permission| String::from_utf8_lossy(&permission.range_end[1..]).into_owned())
+        .collect())
 }

@@ -190,9 +190,9 @@ mod tests {
     use crate::ROOT;
 
     /// Counts how often a lease's keys are iterated. Only the key of lease 1 is permitted.
-    struct Walks(Cell<usize>);
+    struct WalkCounter(Cell<usize>);
 
-    impl LeaseKeys for Walks {
+    impl LeaseKeys for WalkCounter {
         fn try_for_each_key(
             &self,
             lease: i64,
@@ -212,9 +212,9 @@ mod tests {
             store.add_role(&pb::AuthRoleAddRequest { name: name.into() }).unwrap();
             store.grant_role(name, name).unwrap();
         }
-        let own =
+        let own_key =
             Permission { perm_type: Type::Write as i32, key: "own".into(), ..Default::default() };
-        let grant = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm: Some(own) };
+        let grant = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm: Some(own_key) };
         store.grant_permission(&grant).unwrap();
         store.enable().unwrap();
         let caller = Caller { username: "app".into(), revision: store.revision() };
@@ -223,8 +223,8 @@ mod tests {
             let ops =
                 leases.map(|lease| pb::RequestOp { request: Some(Op::RequestPut(put(lease))) });
             let txn = pb::TxnRequest { success: ops.into(), ..Default::default() };
-            let walks = Walks(Cell::new(0));
-            (store.authorize(&caller, Action::Txn(&txn), &walks), walks.0.get())
+            let counter = WalkCounter(Cell::new(0));
+            (store.authorize(&caller, Action::Txn(&txn), &counter), counter.0.get())
         };
         assert_eq!(puts([1, 1, 0, 1]), (Ok(()), 1));
         assert_eq!(puts([1, 1, 2, 1]), (Err(Error::PermissionDenied), 2));

@@ -24,20 +24,21 @@ use etched_proto::authpb::Permission;
 const INSERTION_MAX: usize = 12;
 /// Minimum length at which the pivot is a median of medians, and at which a nearly sorted slice gets a partial
 /// insertion sort.
-const LONG: usize = 50;
+const NINTHER_MIN: usize = 50;
 /// Maximum number of insertions in a partial insertion sort.
 const REPAIRS_MAX: usize = 5;
 /// Number of swaps that the median of medians makes on descending input.
-const ALL_FALL: u32 = 12;
+const SWAPS_MAX: u32 = 12;
 
 /// Sorts permissions by key, in the same way as etcd.
 pub(crate) fn sort(permissions: &mut [Permission]) {
     let length = permissions.len();
     let bad_pivots_left = usize::BITS - length.leading_zeros();
-    let whole = Part { from: 0, to: length, bad_pivots_left, was_even: true, was_in_order: true };
-    let mut sorting = Sorting { list: permissions, open: vec![whole] };
-    while let Some(part) = sorting.open.pop() {
-        sorting.advance(part);
+    let full_range =
+        Part { from: 0, to: length, bad_pivots_left, was_even: true, was_in_order: true };
+    let mut sorter = Sorter { list: permissions, open: vec![full_range] };
+    while let Some(part) = sorter.open.pop() {
+        sorter.advance(part);
     }
 }
 
@@ -55,18 +56,18 @@ struct Part {
 
 /// The order of the elements that were compared for the pivot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Trend {
-    Rises,
-    Falls,
-    Unclear,
+enum OrderHint {
+    Ascending,
+    Descending,
+    Unknown,
 }
 
-struct Sorting<'a> {
+struct Sorter<'a> {
     list: &'a mut [Permission],
     open: Vec<Part>,
 }
 
-impl Sorting<'_> {
+impl Sorter<'_> {
     fn less(&self, a: usize, b: usize) -> bool {
         self.list[a].key < self.list[b].key
     }
@@ -85,59 +86,59 @@ impl Sorting<'_> {
             self.scatter(from, to);
             part.bad_pivots_left -= 1;
         }
-        let (mut pivot, trend) = self.choose_pivot(from, to);
-        if trend == Trend::Falls {
+        let (mut pivot, hint) = self.choose_pivot(from, to);
+        if hint == OrderHint::Descending {
             self.list[from..to].reverse();
             pivot = from + (to - 1 - pivot);
         }
-        let seems_sorted = part.was_even && part.was_in_order && trend != Trend::Unclear;
-        if seems_sorted && self.put_right(from, to) {
+        let seems_sorted = part.was_even && part.was_in_order && hint != OrderHint::Unknown;
+        if seems_sorted && self.partial_insertion_sort(from, to) {
             return;
         }
         if from > 0 && !self.less(from - 1, pivot) {
-            let (above, _) = self.split(from, to, pivot, |own, pivot| own <= pivot);
-            self.open.push(Part { from: above, ..part });
+            let (greater_start, _) = self.split(from, to, pivot, |key, pivot| key <= pivot);
+            self.open.push(Part { from: greater_start, ..part });
             return;
         }
-        let (behind, moved) = self.split(from, to, pivot, |own, pivot| own < pivot);
-        let middle = behind - 1;
+        let (right_start, moved) = self.split(from, to, pivot, |key, pivot| key < pivot);
+        let middle = right_start - 1;
         self.list.swap(from, middle);
         part.was_in_order = !moved;
-        self.open_both(part, middle);
+        self.queue_partitions(part, middle);
     }
 
     /// Queues both sides of a partition for sorting. Only the larger side inherits the partition's flags.
-    fn open_both(&mut self, part: Part, middle: usize) {
+    fn queue_partitions(&mut self, part: Part, middle: usize) {
         let Part { from, to, .. } = part;
-        let below = middle - from;
-        let above = to - middle;
-        let was_even = below.min(above) >= (to - from) / 8;
-        let afresh = Part { was_even: true, was_in_order: true, ..part };
+        let left_len = middle - from;
+        let right_len = to - middle;
+        let was_even = left_len.min(right_len) >= (to - from) / 8;
+        let smaller = Part { was_even: true, was_in_order: true, ..part };
         let larger = Part { was_even, ..part };
-        if below < above {
+        if left_len < right_len {
             self.open.push(Part { from: middle + 1, ..larger });
-            self.open.push(Part { to: middle, ..afresh });
+            self.open.push(Part { to: middle, ..smaller });
         } else {
             self.open.push(Part { to: middle, ..larger });
-            self.open.push(Part { from: middle + 1, ..afresh });
+            self.open.push(Part { from: middle + 1, ..smaller });
         }
     }
 
-    /// Partitions `from..to`. Moves the pivot to `from`, followed by the elements for which `is_left` is true. Returns
-    /// the start of the right side, and whether any other element was moved.
+    /// Partitions `from..to`. Moves the pivot to `from`, followed by the elements for which `belongs_left` is true.
+    /// Returns the start of the right side, and whether any other element was moved.
     fn split(
         &mut self,
         from: usize,
         to: usize,
         pivot: usize,
-        is_left: impl Fn(&[u8], &[u8]) -> bool,
+        belongs_left: impl Fn(&[u8], &[u8]) -> bool,
     ) -> (usize, bool) {
         self.list.swap(from, pivot);
         let mut left = from + 1;
         let mut right = to;
         let mut moved = false;
         loop {
-            let goes_left = |at: usize| is_left(&self.list[at].key, &self.list[from].key);
+            let goes_left = |at: usize| belongs_left(&self.list[at].key, &self.list[from].key);
             while left < right && goes_left(left) {
                 left += 1;
             }
@@ -154,35 +155,35 @@ impl Sorting<'_> {
         }
     }
 
-    fn choose_pivot(&self, from: usize, to: usize) -> (usize, Trend) {
+    fn choose_pivot(&self, from: usize, to: usize) -> (usize, OrderHint) {
         let length = to - from;
         let quarter = length / 4;
-        let mut exchanges = 0;
-        let mut three = [1, 2, 3].map(|quarters| from + quarter * quarters);
-        if length >= LONG {
-            three = three.map(|at| self.median([at - 1, at, at + 1], &mut exchanges));
+        let mut swaps = 0;
+        let mut candidates = [1, 2, 3].map(|quarters| from + quarter * quarters);
+        if length >= NINTHER_MIN {
+            candidates = candidates.map(|at| self.median([at - 1, at, at + 1], &mut swaps));
         }
-        let pivot = self.median(three, &mut exchanges);
-        let trend = match exchanges {
-            0 => Trend::Rises,
-            ALL_FALL => Trend::Falls,
-            _ => Trend::Unclear,
+        let pivot = self.median(candidates, &mut swaps);
+        let hint = match swaps {
+            0 => OrderHint::Ascending,
+            SWAPS_MAX => OrderHint::Descending,
+            _ => OrderHint::Unknown,
         };
-        (pivot, trend)
+        (pivot, hint)
     }
 
-    fn median(&self, mut three: [usize; 3], exchanges: &mut u32) -> usize {
+    fn median(&self, mut candidates: [usize; 3], swaps: &mut u32) -> usize {
         for left in [0, 1, 0] {
-            if self.less(three[left + 1], three[left]) {
-                three.swap(left, left + 1);
-                *exchanges += 1;
+            if self.less(candidates[left + 1], candidates[left]) {
+                candidates.swap(left, left + 1);
+                *swaps += 1;
             }
         }
-        three[1]
+        candidates[1]
     }
 
     /// Tries to sort a nearly sorted part with a few insertions. Returns whether it is sorted.
-    fn put_right(&mut self, from: usize, to: usize) -> bool {
+    fn partial_insertion_sort(&mut self, from: usize, to: usize) -> bool {
         let mut at = from + 1;
         for _ in 0..REPAIRS_MAX {
             while at < to && !self.less(at, at - 1) {
@@ -191,7 +192,7 @@ impl Sorting<'_> {
             if at == to {
                 return true;
             }
-            if to - from < LONG {
+            if to - from < NINTHER_MIN {
                 return false;
             }
             self.list.swap(at - 1, at);
@@ -259,18 +260,21 @@ mod tests {
 
     /// Sorts permissions with these keys, and returns their original indexes in sorted order.
     fn order(keys: &[u32]) -> Vec<i32> {
-        let numbered = keys.iter().zip(0..).map(|(key, place)| Permission {
-            perm_type: place,
+        let numbered = keys.iter().zip(0..).map(|(key, position)| Permission {
+            perm_type: position,
             key: key.to_be_bytes().to_vec().into(),
             range_end: "".into(),
         });
         let mut list: Vec<Permission> = numbered.collect();
         sort(&mut list);
         assert!(list.is_sorted_by_key(|own| own.key.clone()), "{keys:?}");
-        let mut places: Vec<i32> = list.iter().map(|own| own.perm_type).collect();
-        let sorted = places.clone();
-        places.sort_unstable();
-        assert!(places.into_iter().eq(0..keys.len() as i32), "{keys:?}: all are there");
+        let mut positions: Vec<i32> = list.iter().map(|permission| permission.perm_type).collect();
+        let sorted = positions.clone();
+        positions.sort_unstable();
+        assert!(
+            positions.into_iter().eq(0..keys.len() as i32),
+            "{keys:?}: sorting keeps every element"
+        );
         sorted
     }
 

@@ -77,8 +77,8 @@ impl IntervalTree {
         if node.span.ends_after(key) {
             return true;
         }
-        let may_be_below = node.max_end.as_ref().is_none_or(|last| &last[..] > key);
-        may_be_below
+        let may_intersect = node.max_end.as_ref().is_none_or(|last| &last[..] > key);
+        may_intersect
             && &node.span.start[..] < end
             && (self.intersects_below(left, key, end) || self.intersects_below(right, key, end))
     }
@@ -124,7 +124,7 @@ impl IntervalTree {
             }
             let top = self.rotate(grandparent, 1 - side);
             self.nodes[top].red = false;
-            match path.len().checked_sub(4).map(|place| path[place]) {
+            match path.len().checked_sub(4).map(|index| path[index]) {
                 None => self.root = top,
                 Some(great_grandparent) => {
                     let side =
@@ -149,9 +149,9 @@ impl IntervalTree {
         let mut last = self.nodes.get(at)?.span.end.clone();
         for child in self.nodes[at].children {
             if child != NONE {
-                let below = self.compute_max_end(child);
-                if is_later(below.as_ref(), last.as_ref()) {
-                    last = below;
+                let child_max_end = self.compute_max_end(child);
+                if is_later(child_max_end.as_ref(), last.as_ref()) {
+                    last = child_max_end;
                 }
             }
         }
@@ -173,10 +173,13 @@ mod tests {
     fn a_range_that_ends_before_it_begins_is_looked_for_as_etcd_does() {
         let tree = IntervalTree::new(&[span(b'c', b'd'), span(b'x', b'z')]);
         assert!(tree.intersects(b"y", b"cc"));
-        assert!(!tree.intersects(b"y", b"b"), "the first entry begins behind the end");
+        assert!(
+            !tree.intersects(b"y", b"b"),
+            "the first interval starts after the end of the query"
+        );
         assert!(tree.intersects(b"c", b"b"));
         let other = IntervalTree::new(&[span(b'x', b'z'), span(b'c', b'd')]);
-        assert!(other.intersects(b"y", b"b"), "another order is another tree");
+        assert!(other.intersects(b"y", b"b"), "a different insertion order gives a different tree");
     }
 
     /// The expected sum comes from running etcd's tree (`go.etcd.io/etcd/pkg/v3/adt` 3.7.1) on the same input.
@@ -184,9 +187,9 @@ mod tests {
     fn answers_are_those_of_etcds_tree_for_many_sets_of_permissions() {
         let mut state = 1u32;
         let mut sum = 0u64;
-        let mut next = |below: u32| {
+        let mut next = |bound: u32| {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            ((state >> 16) % below) as u8
+            ((state >> 16) % bound) as u8
         };
         for round in 0..2000u64 {
             let spans: Vec<Span> = (0..next(24))
@@ -197,11 +200,11 @@ mod tests {
                 })
                 .collect();
             let tree = IntervalTree::new(&spans);
-            for question in 0..20 {
+            for query in 0..20 {
                 let key = 2 + next(70);
                 let end = 1 + next(u32::from(key) - 1);
                 if tree.intersects(&[key], &[end]) {
-                    sum += (round + 1) * (question + 1);
+                    sum += (round + 1) * (query + 1);
                 }
             }
         }

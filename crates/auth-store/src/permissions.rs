@@ -85,12 +85,12 @@ impl Ranges {
         for span in spans {
             match merged.last_mut() {
                 Some(last) if last.end.as_ref().is_none_or(|end| span.start <= end) => {
-                    let longer = match (&last.end, &span.end) {
+                    let extends_last = match (&last.end, &span.end) {
                         (Some(last), Some(end)) => end > last,
                         (last, None) => last.is_some(),
                         (None, _) => false,
                     };
-                    if longer {
+                    if extends_last {
                         last.end = span.end;
                     }
                 }
@@ -106,7 +106,7 @@ impl Ranges {
             return false;
         }
         let after = self.merged.partition_point(|span| span.start <= key);
-        let Some(span) = after.checked_sub(1).map(|place| &self.merged[place]) else {
+        let Some(span) = after.checked_sub(1).map(|index| &self.merged[index]) else {
             return false;
         };
         match range_end {

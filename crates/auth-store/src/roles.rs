@@ -37,7 +37,7 @@ impl Store {
         self.roles.remove(name.as_bytes()).ok_or(Error::RoleNotFound)?;
         let mut rows = vec![Row::deleted(Table::Roles, name)];
         for mut user in self.users_with_role(name) {
-            user.roles.retain(|own| own != name);
+            user.roles.retain(|role_name| role_name != name);
             rows.push(self.put_user(user));
         }
         rows.push(self.next_revision());
@@ -60,17 +60,17 @@ impl Store {
         if !is_valid_range(permission) {
             return Err(Error::InvalidManagement);
         }
-        let own = self.role_permissions_mut(&request.name)?;
-        let first = own.partition_point(|own| own.key < permission.key);
-        match own.get_mut(first) {
-            Some(found)
-                if found.key == permission.key && found.range_end == permission.range_end =>
+        let permissions = self.role_permissions_mut(&request.name)?;
+        let first = permissions.partition_point(|granted| granted.key < permission.key);
+        match permissions.get_mut(first) {
+            Some(existing)
+                if existing.key == permission.key && existing.range_end == permission.range_end =>
             {
-                found.perm_type = permission.perm_type;
+                existing.perm_type = permission.perm_type;
             }
             _ => {
-                own.push(permission.clone());
-                go_sort::sort(own);
+                permissions.push(permission.clone());
+                go_sort::sort(permissions);
             }
         }
         self.role_changed(&request.name)
@@ -102,10 +102,11 @@ impl Store {
         &mut self,
         request: &pb::AuthRoleRevokePermissionRequest,
     ) -> Result<Vec<Row>, Error> {
-        let own = self.role_permissions_mut(&request.role)?;
-        let before = own.len();
-        own.retain(|own| own.key != request.key || own.range_end != request.range_end);
-        if own.len() == before {
+        let permissions = self.role_permissions_mut(&request.role)?;
+        let before = permissions.len();
+        permissions
+            .retain(|granted| granted.key != request.key || granted.range_end != request.range_end);
+        if permissions.len() == before {
             return Err(Error::PermissionNotGranted);
         }
         self.role_changed(&request.role)
@@ -138,8 +139,8 @@ impl Store {
     }
 
     fn users_with_role(&self, role: &str) -> Vec<StoredUser> {
-        let holders = self.users.values().filter(|user| user.has_role(role));
-        holders.map(|user| user.stored.clone()).collect()
+        let users = self.users.values().filter(|user| user.has_role(role));
+        users.map(|user| user.stored.clone()).collect()
     }
 }
 
@@ -174,8 +175,12 @@ mod tests {
     }
 
     fn permissions(store: &Store) -> Vec<(i32, String, String)> {
-        let own = store.role_permissions("r").unwrap().into_iter();
-        own.map(|own| (own.perm_type, lossy_name(&own.key), lossy_name(&own.range_end))).collect()
+        let permissions = store.role_permissions("r").unwrap().into_iter();
+        permissions
+            .map(|granted| {
+                (granted.perm_type, lossy_name(&granted.key), lossy_name(&granted.range_end))
+            })
+            .collect()
     }
 
     fn permission(kind: i32, key: &str, end: &str) -> (i32, String, String) {
@@ -202,7 +207,7 @@ mod tests {
         for end in ["c", "d", "d"] {
             store.grant_permission(&grant(0, "b", end)).unwrap();
         }
-        let ends: Vec<String> = permissions(&store).into_iter().map(|own| own.2).collect();
+        let ends: Vec<String> = permissions(&store).into_iter().map(|granted| granted.2).collect();
         assert_eq!(ends, ["c", "d", "d"]);
         let revoke = pb::AuthRoleRevokePermissionRequest {
             role: "r".to_owned(),
@@ -222,8 +227,9 @@ mod tests {
             assert_eq!(refused, Err(Error::InvalidManagement), "{key:?} {end:?}");
         }
         store.grant_permission(&grant(0, "b", "\0")).unwrap();
-        let none = pb::AuthRoleGrantPermissionRequest { perm: None, ..grant(0, "b", "") };
-        assert_eq!(store.grant_permission(&none), Err(Error::PermissionNotGiven));
+        let without_permission =
+            pb::AuthRoleGrantPermissionRequest { perm: None, ..grant(0, "b", "") };
+        assert_eq!(store.grant_permission(&without_permission), Err(Error::PermissionNotGiven));
         let missing = pb::AuthRoleGrantPermissionRequest { name: "x".into(), ..grant(0, "b", "") };
         assert_eq!(store.grant_permission(&missing), Err(Error::RoleNotFound));
     }
@@ -240,7 +246,10 @@ mod tests {
         assert!(!reads(&store, b"a"));
         for key in ["a", "b", "c"] {
             store.grant_permission(&grant(0, key, "")).unwrap();
-            assert!(!store.user("u").unwrap().is_merged(), "nobody asked after {key}");
+            assert!(
+                !store.user("u").unwrap().is_merged(),
+                "permissions are not merged after granting {key}"
+            );
         }
         assert!(reads(&store, b"a") && reads(&store, b"c"));
         assert!(store.user("u").unwrap().is_merged());
@@ -273,7 +282,10 @@ mod tests {
         assert_eq!(store.add_role(&add("")), Err(Error::RoleEmpty));
         assert_eq!(store.add_role(&add("r")), Err(Error::RoleAlreadyExists));
         store.add_role(&add(ROOT)).unwrap();
-        let everything = store.role_permissions(ROOT).unwrap();
-        assert_eq!((&everything[0].key[..], &everything[0].range_end[..]), (&b""[..], &b"\0"[..]));
+        let root_permissions = store.role_permissions(ROOT).unwrap();
+        assert_eq!(
+            (&root_permissions[0].key[..], &root_permissions[0].range_end[..]),
+            (&b""[..], &b"\0"[..])
+        );
     }
 }

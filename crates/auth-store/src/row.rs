@@ -41,7 +41,7 @@ pub(crate) struct StoredUser {
 impl StoredUser {
     /// The position of a role in `roles`, or the position at which to insert it.
     pub(crate) fn find_role(&self, role: &str) -> Result<usize, usize> {
-        self.roles.binary_search_by(|own| own[..].cmp(role.as_bytes()))
+        self.roles.binary_search_by(|name| name[..].cmp(role.as_bytes()))
     }
 }
 

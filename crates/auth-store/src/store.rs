@@ -51,7 +51,7 @@ impl User {
     }
 
     pub(crate) fn has_role(&self, role: &str) -> bool {
-        self.stored.roles.iter().any(|own| own == role)
+        self.stored.roles.iter().any(|name| name == role)
     }
 
     /// Whether the user has the root role. This is called for every key of a request. As in etcd, the lookup relies on

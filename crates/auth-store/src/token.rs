@@ -25,8 +25,9 @@ const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWX
 /// Converts random bytes to a token prefix. Some byte values are skipped, so that all letters are equally likely.
 /// Returns `None` if too few bytes remain.
 pub fn prefix_from_random(random: &[u8]) -> Option<String> {
-    let whole = 256 / ALPHABET.len() * ALPHABET.len();
-    let unbiased = random.iter().map(|byte| usize::from(*byte)).filter(|byte| *byte < whole);
+    let unbiased_limit = 256 / ALPHABET.len() * ALPHABET.len();
+    let unbiased =
+        random.iter().map(|byte| usize::from(*byte)).filter(|byte| *byte < unbiased_limit);
     let text: String = unbiased
         .map(|byte| char::from(ALPHABET[byte % ALPHABET.len()]))
         .take(TOKEN_PREFIX_LEN)
@@ -87,17 +88,17 @@ impl SimpleTokens {
         self.by_prefix.retain(|_, token| token.username != username);
     }
 
-    /// Keeps only the tokens of the users that `is_kept` accepts.
-    pub fn retain_users(&mut self, is_kept: impl Fn(&str) -> bool) {
-        self.by_prefix.retain(|_, token| is_kept(&token.username));
+    /// Keeps only the tokens of the users that `keep` accepts.
+    pub fn retain_users(&mut self, keep: impl Fn(&str) -> bool) {
+        self.by_prefix.retain(|_, token| keep(&token.username));
     }
 
-    /// Converts the expiry times to a new clock. `later` is the time between the start of the previous clock and the
+    /// Converts the expiry times to a new clock. `offset` is the time between the start of the previous clock and the
     /// start of the new clock. Each token still expires at the same instant.
-    pub fn change_clock(&mut self, later: Duration) {
+    pub fn change_clock(&mut self, offset: Duration) {
         self.next_sweep = Duration::ZERO;
         for token in self.by_prefix.values_mut() {
-            token.expires_at = token.expires_at.saturating_sub(later);
+            token.expires_at = token.expires_at.saturating_sub(offset);
         }
     }
 
@@ -178,12 +179,12 @@ mod tests {
 
     #[test]
     fn letters_are_drawn_without_favour() {
-        let all: Vec<u8> = (0..=255).collect();
-        assert_eq!(prefix_from_random(&all).unwrap(), "abcdefghijklmnop");
+        let all_bytes: Vec<u8> = (0..=255).collect();
+        assert_eq!(prefix_from_random(&all_bytes).unwrap(), "abcdefghijklmnop");
         assert_eq!(
             prefix_from_random(&[208; 64]),
             None,
-            "a byte that would favour the first letters"
+            "bytes that would bias the prefix are rejected"
         );
         assert_eq!(prefix_from_random(&[51; 16]).unwrap(), "Z".repeat(16));
         assert_eq!(prefix_from_random(&[51; 15]), None);

@@ -98,7 +98,7 @@ impl Store {
             return Err(Error::RoleNotGranted);
         }
         let mut user = user.stored.clone();
-        user.roles.retain(|own| own != role);
+        user.roles.retain(|role_name| role_name != role);
         Ok(vec![self.put_user(user), self.next_revision()])
     }
 
@@ -156,7 +156,11 @@ mod tests {
         assert_eq!(decoded("Zm9v"), Some("foo".to_owned()));
         assert_eq!(decoded("Zm\r\n9v\n"), Some("foo".to_owned()));
         assert_eq!(decoded("Zg=\n="), Some("f".to_owned()));
-        assert_eq!(decoded("Zh=="), Some("f".to_owned()), "bits too many in the last letter");
+        assert_eq!(
+            decoded("Zh=="),
+            Some("f".to_owned()),
+            "extra bits in the last character are ignored"
+        );
         assert_eq!(decode_base64("+/+/"), Some(vec![0xfb, 0xff, 0xbf]));
     }
 
@@ -267,7 +271,7 @@ mod tests {
         let revision = store.revision();
         assert_eq!(store.enable(), Ok(vec![Row::enabled(true)]));
         assert_eq!(store.enable(), Ok(Vec::new()));
-        assert_eq!(store.revision(), revision, "switching on is no change of users");
+        assert_eq!(store.revision(), revision, "enabling auth does not change the revision");
         assert_eq!(store.delete_user(ROOT), Err(Error::InvalidManagement));
         assert_eq!(store.revoke_role(ROOT, ROOT), Err(Error::InvalidManagement));
         assert_eq!(store.delete_role(ROOT), Err(Error::InvalidManagement));
@@ -302,8 +306,8 @@ mod tests {
     #[test]
     fn a_hash_that_is_no_base64_and_a_clear_password_change_nothing() {
         let mut store = store();
-        let bad = pb::AuthUserAddRequest { hashed_password: "!".to_owned(), ..user("a") };
-        assert_eq!(store.add_user(&bad), Err(Error::NoPasswordUser));
+        let invalid = pb::AuthUserAddRequest { hashed_password: "!".to_owned(), ..user("a") };
+        assert_eq!(store.add_user(&invalid), Err(Error::NoPasswordUser));
         let clear = pb::AuthUserAddRequest {
             password: "secret".to_owned(),
             hashed_password: String::new(),
@@ -327,7 +331,7 @@ mod tests {
         let rows = |rows: Vec<Row>| rows.into_iter().map(|row| (row.key, row.value.unwrap()));
         let users = store.users.values().map(|user| Row::user(&user.stored)).collect();
         let roles = store.roles.values().map(Row::role).collect();
-        let again = Store::restore(rows(auth.to_vec()), rows(users), rows(roles));
-        assert_eq!(again, Ok(store));
+        let restored = Store::restore(rows(auth.to_vec()), rows(users), rows(roles));
+        assert_eq!(restored, Ok(store));
     }
 }

@@ -13,9 +13,9 @@ use etched_proto::txn;
 use pb::request_op::Request as Op;
 use prost::Message as _;
 
-struct Hanging;
+struct FakeLeaseKeys;
 
-impl LeaseKeys for Hanging {
+impl LeaseKeys for FakeLeaseKeys {
     fn try_for_each_key(
         &self,
         lease: i64,
@@ -53,14 +53,14 @@ fn fuzzed_rows_and_requests_are_allowed_or_denied() {
     let range = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
     let op = |request| pb::RequestOp { request: Some(request) };
     let inner = pb::TxnRequest { failure: vec![op(Op::RequestRange(range))], ..Default::default() };
-    let asked = pb::TxnRequest {
+    let request = pb::TxnRequest {
         success: vec![op(Op::RequestPut(put)), op(Op::RequestTxn(inner))],
         ..Default::default()
     };
-    let seed = joined(&[&user, &role, &asked.encode_to_vec()]);
+    let seed = joined(&[&user, &role, &request.encode_to_vec()]);
     let target = Target::new(env!("CARGO_MANIFEST_DIR"), "rows").seeds([seed]);
     target.memory(64 << 10, 400).run(|input| {
-        let [user, role, asked] = parts(input);
+        let [user, role, request] = parts(input);
         let auth = [
             ("authEnabled", Bytes::from_static(&[1])),
             ("authRevision", Bytes::from_static(&[0; 8])),
@@ -69,10 +69,10 @@ fn fuzzed_rows_and_requests_are_allowed_or_denied() {
             Ok(store) => store,
             Err(error) => return outcome(&error.to_string()),
         };
-        let Ok(txn) = txn::decode(asked) else { return 1 };
+        let Ok(txn) = txn::decode(request) else { return 1 };
         let caller = Caller { username: "u".to_owned(), revision: 1 };
-        let verdict = store.authorize(&caller, Action::Txn(&txn), &Hanging);
-        let root = store.authorize(&caller, Action::Admin, &Hanging).is_ok();
+        let verdict = store.authorize(&caller, Action::Txn(&txn), &FakeLeaseKeys);
+        let root = store.authorize(&caller, Action::Admin, &FakeLeaseKeys).is_ok();
         assert!(!root || verdict.is_ok(), "root may do everything");
         match verdict {
             Ok(()) => shape(&[1, txn.success.len() + txn.failure.len()]),
@@ -83,14 +83,14 @@ fn fuzzed_rows_and_requests_are_allowed_or_denied() {
 
 #[test]
 fn fuzzed_tokens_are_nobodys() {
-    let mut known = SimpleTokens::new(Duration::from_secs(10));
-    known.assign("abcdefghijklmnop".to_owned(), "alice", Duration::ZERO);
+    let mut tokens = SimpleTokens::new(Duration::from_secs(10));
+    tokens.assign("abcdefghijklmnop".to_owned(), "alice", Duration::ZERO);
     let seeds = ["abcdefghijklmnop.17", "abcdefghijklmnop.18446744073709551615", "."];
     let target = Target::new(env!("CARGO_MANIFEST_DIR"), "tokens").seeds(seeds).bytes_max(64);
     target.run(|input| {
         let token = String::from_utf8_lossy(input);
-        let Some((letters, index)) = split_token(&token) else { return 0 };
-        let user = known.lookup_user(letters, Duration::from_secs(1));
+        let Some((prefix, index)) = split_token(&token) else { return 0 };
+        let user = tokens.lookup_user(prefix, Duration::from_secs(1));
         assert_eq!(user.is_some(), token.starts_with("abcdefghijklmnop."), "{token}");
         shape(&[1, index as usize])
     });

@@ -24,7 +24,7 @@ const DEPTH_MAX: u32 = 4;
 const KEYS: [&str; 13] =
     ["a", "a\0", "b", "b\0", "c", "c\0", "d", "d\0", "e", "e\0", "f", "f\0", "z"];
 /// Keys between and after those in [`KEYS`], which only a range can cover.
-const BETWEEN: [&str; 7] = ["a\x01", "b\x01", "c\x01", "d\x01", "e\x01", "f\x01", "z\x01"];
+const KEYS_IN_GAPS: [&str; 7] = ["a\x01", "b\x01", "c\x01", "d\x01", "e\x01", "f\x01", "z\x01"];
 const ENDS: [&str; 9] = ["", "", "", "\0", "a", "c", "d", "f", "g"];
 const USERS: [&str; 4] = ["root", "alice", "bob", "carol"];
 const ROLES: [&str; 4] = ["root", "r1", "r2", "r3"];
@@ -58,12 +58,12 @@ impl Random {
 
 /// Returns the keys that a request's range covers.
 fn keys_in(key: &[u8], end: &[u8]) -> Vec<&'static str> {
-    let inside = |other: &&str| match end {
+    let is_in_range = |other: &&str| match end {
         b"" => other.as_bytes() == key,
         b"\0" => other.as_bytes() >= key,
         _ => other.as_bytes() >= key && other.as_bytes() < end,
     };
-    KEYS.into_iter().chain(BETWEEN).filter(inside).collect()
+    KEYS.into_iter().chain(KEYS_IN_GAPS).filter(is_in_range).collect()
 }
 
 #[derive(Default)]
@@ -88,7 +88,7 @@ impl LeaseKeys for Leases {
     }
 }
 
-type Touched = Vec<(Type, Bytes, Bytes)>;
+type Accesses = Vec<(Type, Bytes, Bytes)>;
 
 impl Model {
     fn admin(&self, caller: &Caller) -> Result<(), Error> {
@@ -102,49 +102,50 @@ impl Model {
     fn allows(&self, user: &str, kind: Type, key: &str) -> bool {
         let roles = self.roles_of.get(user).into_iter().flatten();
         let mut granted = roles.filter_map(|role| self.permissions.get(role)).flatten();
-        granted.any(|own| {
+        granted.any(|permission| {
             let kinds = [kind as i32, Type::Readwrite as i32];
-            kinds.contains(&own.perm_type) && keys_in(&own.key, &own.range_end).contains(&key)
+            kinds.contains(&permission.perm_type)
+                && keys_in(&permission.key, &permission.range_end).contains(&key)
         })
     }
 
     /// Adds a lease's keys as if the request named each of them. Root is exempt.
-    fn lease(&self, caller: &Caller, kind: Type, lease: i64, touched: &mut Touched) {
+    fn lease(&self, caller: &Caller, kind: Type, lease: i64, accesses: &mut Accesses) {
         if self.admin(caller).is_err() {
             let keys = self.leases.0.get(&lease).into_iter().flatten();
-            touched.extend(keys.map(|key| (kind, key.clone(), Bytes::new())));
+            accesses.extend(keys.map(|key| (kind, key.clone(), Bytes::new())));
         }
     }
 
-    fn put(&self, caller: &Caller, put: &pb::PutRequest, touched: &mut Touched) {
-        touched.push((Type::Write, put.key.clone(), Bytes::new()));
-        self.lease(caller, Type::Write, put.lease, touched);
+    fn put(&self, caller: &Caller, put: &pb::PutRequest, accesses: &mut Accesses) {
+        accesses.push((Type::Write, put.key.clone(), Bytes::new()));
+        self.lease(caller, Type::Write, put.lease, accesses);
         if put.prev_kv {
-            touched.push((Type::Read, put.key.clone(), Bytes::new()));
+            accesses.push((Type::Read, put.key.clone(), Bytes::new()));
         }
     }
 
-    fn txn(&self, caller: &Caller, txn: &pb::TxnRequest, touched: &mut Touched) {
+    fn txn(&self, caller: &Caller, txn: &pb::TxnRequest, accesses: &mut Accesses) {
         let mut open = vec![txn.clone()];
         while let Some(txn) = open.pop() {
             for compare in txn.compare {
-                touched.push((Type::Read, compare.key, compare.range_end));
+                accesses.push((Type::Read, compare.key, compare.range_end));
             }
             for op in txn.success.into_iter().chain(txn.failure) {
-                match op.request.expect("the generator sets it") {
+                match op.request.expect("the generator sets every request") {
                     Op::RequestRange(range) => {
-                        touched.push((Type::Read, range.key, range.range_end));
+                        accesses.push((Type::Read, range.key, range.range_end));
                     }
-                    Op::RequestPut(put) => self.put(caller, &put, touched),
-                    Op::RequestDeleteRange(delete) => delete_range(&delete, touched),
+                    Op::RequestPut(put) => self.put(caller, &put, accesses),
+                    Op::RequestDeleteRange(delete) => delete_range(&delete, accesses),
                     Op::RequestTxn(txn) => open.push(txn),
                 }
             }
         }
     }
 
-    fn judge(&self, caller: &Caller, touched: &Touched) -> Result<(), Error> {
-        if touched.is_empty() {
+    fn check_accesses(&self, caller: &Caller, accesses: &Accesses) -> Result<(), Error> {
+        if accesses.is_empty() {
             return Ok(());
         }
         if caller.revision == 0 {
@@ -158,7 +159,7 @@ impl Model {
         if roles.contains(ROOT) {
             return Ok(());
         }
-        for (kind, key, end) in touched {
+        for (kind, key, end) in accesses {
             // An empty range is checked as its start key.
             let mut keys = keys_in(key, end);
             if keys.is_empty() {
@@ -171,45 +172,47 @@ impl Model {
         Ok(())
     }
 
-    fn authorize(&self, caller: &Caller, asked: &Asking) -> Result<(), Error> {
+    fn authorize(&self, caller: &Caller, action: &OwnedAction) -> Result<(), Error> {
         if !self.enabled {
             return Ok(());
         }
-        let mut touched = Vec::new();
-        match asked {
-            Asking::Range(range) => {
-                touched.push((Type::Read, range.key.clone(), range.range_end.clone()));
+        let mut accesses = Vec::new();
+        match action {
+            OwnedAction::Range(range) => {
+                accesses.push((Type::Read, range.key.clone(), range.range_end.clone()));
             }
-            Asking::Put(put) => self.put(caller, put, &mut touched),
-            Asking::Delete(delete) => delete_range(delete, &mut touched),
-            Asking::Txn(txn) => self.txn(caller, txn, &mut touched),
-            Asking::Watch(watch) => {
-                touched.push((Type::Read, watch.key.clone(), watch.range_end.clone()));
+            OwnedAction::Put(put) => self.put(caller, put, &mut accesses),
+            OwnedAction::Delete(delete) => delete_range(delete, &mut accesses),
+            OwnedAction::Txn(txn) => self.txn(caller, txn, &mut accesses),
+            OwnedAction::Watch(watch) => {
+                accesses.push((Type::Read, watch.key.clone(), watch.range_end.clone()));
             }
-            Asking::Lease(kind, lease) => self.lease(caller, *kind, *lease, &mut touched),
-            Asking::SignedIn if *caller == Caller::default() => return Err(Error::UserEmpty),
-            Asking::SignedIn => {}
-            Asking::User(name) if **name == caller.username => {}
-            Asking::Role(name)
+            OwnedAction::Lease(kind, lease) => self.lease(caller, *kind, *lease, &mut accesses),
+            OwnedAction::SignedIn if *caller == Caller::default() => return Err(Error::UserEmpty),
+            OwnedAction::SignedIn => {}
+            OwnedAction::User(name) if **name == caller.username => {}
+            OwnedAction::Role(name)
                 if self
                     .roles_of
                     .get(&caller.username[..])
-                    .is_some_and(|own| own.contains(name)) => {}
-            Asking::User(_) | Asking::Role(_) | Asking::Admin => return self.admin(caller),
+                    .is_some_and(|roles| roles.contains(name)) => {}
+            OwnedAction::User(_) | OwnedAction::Role(_) | OwnedAction::Admin => {
+                return self.admin(caller);
+            }
         }
-        self.judge(caller, &touched)
+        self.check_accesses(caller, &accesses)
     }
 }
 
-fn delete_range(delete: &pb::DeleteRangeRequest, touched: &mut Touched) {
-    touched.push((Type::Write, delete.key.clone(), delete.range_end.clone()));
+fn delete_range(delete: &pb::DeleteRangeRequest, accesses: &mut Accesses) {
+    accesses.push((Type::Write, delete.key.clone(), delete.range_end.clone()));
     if delete.prev_kv {
-        touched.push((Type::Read, delete.key.clone(), delete.range_end.clone()));
+        accesses.push((Type::Read, delete.key.clone(), delete.range_end.clone()));
     }
 }
 
 #[derive(Debug)]
-enum Asking {
+enum OwnedAction {
     Range(pb::RangeRequest),
     Put(pb::PutRequest),
     Delete(pb::DeleteRangeRequest),
@@ -222,8 +225,8 @@ enum Asking {
     Admin,
 }
 
-impl Asking {
-    fn asked(&self) -> Action<'_> {
+impl OwnedAction {
+    fn as_action(&self) -> Action<'_> {
         match self {
             Self::Range(request) => Action::Range(request),
             Self::Put(request) => Action::Put(request),
@@ -289,24 +292,26 @@ impl Random {
         pb::RequestOp { request: Some(request) }
     }
 
-    fn asking(&mut self) -> Asking {
+    fn action(&mut self) -> OwnedAction {
         match self.0.below(14) {
-            0..3 => Asking::Range(self.range()),
-            3 | 4 => Asking::Put(self.put()),
-            5 | 6 => Asking::Delete(self.delete()),
-            7 | 8 => Asking::Txn(self.txn(1)),
+            0..3 => OwnedAction::Range(self.range()),
+            3 | 4 => OwnedAction::Put(self.put()),
+            5 | 6 => OwnedAction::Delete(self.delete()),
+            7 | 8 => OwnedAction::Txn(self.txn(1)),
             9 => {
                 let (key, range_end) = self.keys();
-                Asking::Watch(pb::WatchCreateRequest { key, range_end, ..Default::default() })
+                OwnedAction::Watch(pb::WatchCreateRequest { key, range_end, ..Default::default() })
             }
-            10 => Asking::Lease(self.0.pick(&[Type::Read, Type::Write]), self.0.below(4) as i64),
-            11 => Asking::User(self.0.pick(&USERS)),
-            12 => Asking::Role(self.0.pick(&ROLES)),
+            10 => {
+                OwnedAction::Lease(self.0.pick(&[Type::Read, Type::Write]), self.0.below(4) as i64)
+            }
+            11 => OwnedAction::User(self.0.pick(&USERS)),
+            12 => OwnedAction::Role(self.0.pick(&ROLES)),
             _ => {
                 if self.0.one_in(2) {
-                    Asking::SignedIn
+                    OwnedAction::SignedIn
                 } else {
-                    Asking::Admin
+                    OwnedAction::Admin
                 }
             }
         }
@@ -386,13 +391,14 @@ fn grant(random: &mut Random, role: &'static str, store: &mut Store, model: &mut
     if store.grant_permission(&request).is_err() {
         return;
     }
-    let own = model.permissions.get_mut(role).expect("the store has the role");
-    let at = own.iter().position(|other| other.key >= perm.key).unwrap_or(own.len());
-    match own.get_mut(at) {
+    let permissions = model.permissions.get_mut(role).expect("the store has the role");
+    let at =
+        permissions.iter().position(|other| other.key >= perm.key).unwrap_or(permissions.len());
+    match permissions.get_mut(at) {
         Some(first) if first.key == perm.key && first.range_end == perm.range_end => *first = perm,
         _ => {
-            own.push(perm);
-            own.sort_by(|a, b| a.key.cmp(&b.key));
+            permissions.push(perm);
+            permissions.sort_by(|a, b| a.key.cmp(&b.key));
         }
     }
 }
@@ -415,16 +421,16 @@ fn run(seed: u64) -> BTreeMap<String, u32> {
     }
     store.grant_role(ROOT, ROOT).expect("a user");
     model.roles_of.insert(ROOT, BTreeSet::from([ROOT]));
-    store.enable().expect("root is there");
+    store.enable().expect("the root user exists");
     for _ in 0..CHANGES {
         change(&mut random, &mut store, &mut model);
         for _ in 0..REQUESTS {
             let caller = random.caller(store.revision());
-            let asking = random.asking();
-            let got = store.authorize(&caller, asking.asked(), &model.leases);
-            let expected = model.authorize(&caller, &asking);
-            assert_eq!(got, expected, "seed {seed}: {caller:?} asks for {asking:?}\n{store:#?}");
-            let verdict = got.map_or_else(|error| format!("{error:?}"), |()| "Ok".to_owned());
+            let action = random.action();
+            let actual = store.authorize(&caller, action.as_action(), &model.leases);
+            let expected = model.authorize(&caller, &action);
+            assert_eq!(actual, expected, "seed {seed}: {caller:?} asks for {action:?}\n{store:#?}");
+            let verdict = actual.map_or_else(|error| format!("{error:?}"), |()| "Ok".to_owned());
             *seen.entry(verdict).or_default() += 1;
         }
     }

@@ -48,22 +48,24 @@ impl Auth {
     /// Copies the tokens of a member that has stopped. Its remaining calls still need them.
     pub fn copy_tokens(&self) -> KeptTokens {
         let mut tokens = SimpleTokens::default();
-        self.with_simple_tokens(|own| tokens = own.clone());
+        self.with_simple_tokens(|current| tokens = current.clone());
         KeptTokens { tokens, users: Arc::clone(&self.users) }
     }
 
-    /// Restores the tokens of users whose password hash is unchanged. `later` is how much later the current clock
-    /// started than the clock that `kept` used. No entry may be applied during this call.
-    pub fn restore_tokens(&self, kept: KeptTokens, later: Duration) {
-        let KeptTokens { mut tokens, users: before } = kept;
+    /// Restores the tokens of users whose password hash is unchanged. `offset` is how much later the current clock
+    /// started than the clock that `saved` used. No entry may be applied during this call.
+    pub fn restore_tokens(&self, saved: KeptTokens, offset: Duration) {
+        let KeptTokens { mut tokens, users: before } = saved;
         // While authentication is disabled this returns `None` for every user, so no token is kept.
-        let hash = |users: &Users, name: &str| users.password(name).ok().and_then(|it| it.hash);
+        let hash = |users: &Users, name: &str| {
+            users.password(name).ok().and_then(|password| password.hash)
+        };
         tokens.retain_users(|name| {
             let current = hash(&self.users, name);
             current.is_some() && current == hash(&before, name)
         });
-        tokens.change_clock(later);
-        self.with_simple_tokens(|own| *own = tokens);
+        tokens.change_clock(offset);
+        self.with_simple_tokens(|current| *current = tokens);
     }
 
     fn with_simple_tokens(&self, change: impl FnOnce(&mut SimpleTokens)) {

@@ -204,7 +204,10 @@ mod tests {
     }
 
     fn refused(method: &str, private: Option<&str>, public: Option<&str>) -> String {
-        Jwt::new(options(method, private, public)).err().expect("refused").to_string()
+        Jwt::new(options(method, private, public))
+            .err()
+            .expect("the options are rejected")
+            .to_string()
     }
 
     #[test]
@@ -231,27 +234,27 @@ mod tests {
             let alice = Some(Caller { username: "alice".to_owned(), revision: 7 });
             assert_eq!(signing.caller(&token), alice, "{method} with {private}");
             if public.is_some() {
-                let checking = jwt(method, None, public);
-                assert_eq!(checking.caller(&token), alice, "{method} with {public:?}");
-                assert_eq!(checking.sign("alice", 7), Err(Error::VerifyOnly));
+                let verifying = jwt(method, None, public);
+                assert_eq!(verifying.caller(&token), alice, "{method} with {public:?}");
+                assert_eq!(verifying.sign("alice", 7), Err(Error::VerifyOnly));
             }
         }
     }
 
     #[test]
     fn a_token_that_was_changed_or_that_another_key_made_is_no_good() {
-        let own = jwt("RS256", Some("rsa.pem"), None);
-        let token = own.sign("alice", 7).unwrap();
+        let rsa = jwt("RS256", Some("rsa.pem"), None);
+        let token = rsa.sign("alice", 7).unwrap();
         let parts: Vec<&str> = token.split('.').collect();
         let claims = URL_SAFE_NO_PAD.encode(r#"{"revision":7,"username":"root"}"#);
-        let none = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
+        let alg_none_header = URL_SAFE_NO_PAD.encode(r#"{"alg":"none","typ":"JWT"}"#);
         let hmac = jwt("HS256", Some("rsa.pub.pem"), None).sign("root", 7).unwrap();
         let other = jwt("RS256", Some("other.pem"), None).sign("root", 7).unwrap();
         let pss = jwt("PS256", Some("rsa.pem"), None).sign("root", 7).unwrap();
-        for bad in [
+        for invalid in [
             format!("{}.{claims}.{}", parts[0], parts[2]),
-            format!("{none}.{}.{}", parts[1], parts[2]),
-            format!("{none}.{claims}."),
+            format!("{alg_none_header}.{}.{}", parts[1], parts[2]),
+            format!("{alg_none_header}.{claims}."),
             format!("{}.{}.", parts[0], parts[1]),
             format!("{}.{}", parts[0], parts[1]),
             format!("{token}="),
@@ -262,7 +265,7 @@ mod tests {
             String::new(),
             "..".to_owned(),
         ] {
-            assert_eq!(own.caller(&bad), None, "{bad}");
+            assert_eq!(rsa.caller(&invalid), None, "{invalid}");
         }
     }
 
@@ -274,7 +277,11 @@ mod tests {
         let future = unix_seconds() + 60;
         let root = Some(Caller { username: "root".to_owned(), revision: 3 });
         assert_eq!(read(json!({"username": "root", "revision": 3, "exp": future})), root);
-        assert_eq!(read(json!({"username": "root", "revision": 3.0})), root, "no end is allowed");
+        assert_eq!(
+            read(json!({"username": "root", "revision": 3.0})),
+            root,
+            "a token without an expiry is accepted"
+        );
         for claims in [
             json!({"username": "root", "revision": 3, "exp": past}),
             json!({"username": "root", "revision": 3, "nbf": future}),
@@ -357,15 +364,15 @@ mod tests {
         // The good token must not expire during a long run.
         let ttl = Duration::from_hours(24 * 365);
         let jwt = Jwt::new(JwtOptions { ttl, ..options("HS256", Some("ec.pem"), None) }).unwrap();
-        let good = jwt.sign("alice", 7).unwrap();
-        let claims = good.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
-        let seeds = [good.clone().into_bytes(), claims.unwrap()];
+        let valid = jwt.sign("alice", 7).unwrap();
+        let claims = valid.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
+        let seeds = [valid.clone().into_bytes(), claims.unwrap()];
         let words =
             ["\"exp\":", "\"nbf\":", "\"revision\":", "\"username\":", "1e400", "-1", "null", "."];
         let target = etched_fuzz::Target::new(env!("CARGO_MANIFEST_DIR"), "jwt");
         target.seeds(seeds).dictionary(&words).bytes_max(1024).memory(64 << 10, 64).run(|input| {
             let token = String::from_utf8_lossy(input);
-            assert_eq!(jwt.caller(&token).is_some(), token == *good, "{token}");
+            assert_eq!(jwt.caller(&token).is_some(), token == *valid, "{token}");
             let head = URL_SAFE_NO_PAD.encode(json!({ "alg": "HS256" }).to_string());
             let text = format!("{head}.{}", URL_SAFE_NO_PAD.encode(input));
             let signature = jwt.key.read().sign(text.as_bytes()).unwrap();
@@ -384,21 +391,21 @@ mod tests {
         let small = ["ec.pem", "ec.pub.pem", "ec.pkcs8.pem", "ed.pem", "ed.pub.pem"];
         let small = small.iter().zip([9, 137, 9, 12, 140]);
         let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/test_keys");
-        let seeds = files
-            .chain(small)
-            .map(|(name, how)| [vec![how], fs::read(directory.join(name)).unwrap()].concat());
+        let seeds = files.chain(small).map(|(name, selector)| {
+            [vec![selector], fs::read(directory.join(name)).unwrap()].concat()
+        });
         let target = etched_fuzz::Target::new(env!("CARGO_MANIFEST_DIR"), "key-files");
         target.seeds(seeds).memory(64 << 10, 64).run(|input| {
-            let Some((how, file)) = input.split_first() else { return 0 };
-            let method = &super::super::key::METHODS[usize::from(how & 0x7f) % 13];
+            let Some((selector, file)) = input.split_first() else { return 0 };
+            let method = &super::super::key::METHODS[usize::from(selector & 0x7f) % 13];
             let (private, public) =
-                if how & 0x80 == 0 { (Some(file), None) } else { (None, Some(file)) };
+                if selector & 0x80 == 0 { (Some(file), None) } else { (None, Some(file)) };
             match Key::new(method, private, public) {
                 Ok(key) => {
-                    let made =
+                    let verifies =
                         key.sign(b"text").is_none_or(|signature| key.verify(b"text", &signature));
-                    assert!(made, "what a key signs it also checks");
-                    etched_fuzz::shape(&[1, usize::from(how % 13)])
+                    assert!(verifies, "a key verifies its own signatures");
+                    etched_fuzz::shape(&[1, usize::from(selector % 13)])
                 }
                 Err(reason) => etched_fuzz::outcome(&reason.to_string()),
             }

@@ -156,19 +156,19 @@ impl Key {
             return Err(KeyError::Missing);
         }
         let pair = private.map(|file| method.key_pair(file)).transpose()?;
-        let own = pair.as_ref().and_then(|pair| pair.public_key(method));
-        let given = public.map(|file| {
+        let derived = pair.as_ref().and_then(|pair| pair.public_key(method));
+        let configured = public.map(|file| {
             let key = etched_tls::key_from_pem(file).and_then(|der| method.public_key(&der));
             key.ok_or(KeyError::InvalidPublicKey)
         });
-        let given = given.transpose()?;
+        let configured = configured.transpose()?;
         let der = |key: &ParsedPublicKey| key.as_der().ok().map(|der| der.as_ref().to_vec());
-        if let (Some(own), Some(given)) = (&own, &given)
-            && der(own) != der(given)
+        if let (Some(derived), Some(configured)) = (&derived, &configured)
+            && der(derived) != der(configured)
         {
             return Err(KeyError::Mismatch);
         }
-        Ok(Self { pair, public: own.or(given) })
+        Ok(Self { pair, public: derived.or(configured) })
     }
 
     /// Signs a message. None if there is only a public key.

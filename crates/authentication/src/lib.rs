@@ -18,8 +18,8 @@ mod config;
 mod credentials;
 mod jwt;
 mod key;
+mod password_cache;
 mod passwords;
-mod verified;
 mod workers;
 
 use std::sync::Arc;
@@ -116,10 +116,10 @@ impl Auth {
     /// [`Error::InvalidAuthToken`] if the token is invalid, even if the call also has a valid certificate.
     pub fn caller(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         now: impl FnOnce() -> Duration,
     ) -> Result<Caller, Error> {
-        let Some(fields) = who.0.as_ref().filter(|_| self.is_enabled()) else {
+        let Some(fields) = credentials.0.as_ref().filter(|_| self.is_enabled()) else {
             return Ok(Caller::default());
         };
         let revision = self.revision();
@@ -139,8 +139,8 @@ impl Auth {
 
     /// Returns the caller's name for logging: the token's user or the certificate's common name. The common name is
     /// used even while authentication is disabled. Returns an empty string for an invalid token.
-    pub fn caller_name(&self, who: &Credentials, now: impl FnOnce() -> Duration) -> String {
-        let Some(fields) = &who.0 else { return String::new() };
+    pub fn caller_name(&self, credentials: &Credentials, now: impl FnOnce() -> Duration) -> String {
+        let Some(fields) = &credentials.0 else { return String::new() };
         let Some(token) = fields.token.as_ref().filter(|_| self.is_enabled()) else {
             return fields.common_name.clone().unwrap_or_default();
         };
@@ -158,8 +158,8 @@ impl Auth {
         match &self.tokens {
             TokenProvider::Off => None,
             TokenProvider::Simple(tokens) => {
-                let (letters, _) = split_token(token)?;
-                let username = tokens.lock().lookup_user(letters, now())?;
+                let (prefix, _) = split_token(token)?;
+                let username = tokens.lock().lookup_user(prefix, now())?;
                 Some(Caller { username, revision })
             }
             TokenProvider::Jwt(jwt) => jwt.caller(token),
@@ -170,7 +170,7 @@ impl Auth {
     /// local member cannot yet tell whether the token is valid.
     pub fn is_token_ahead(
         &self,
-        who: &Credentials,
+        credentials: &Credentials,
         applied: u64,
         now: impl FnOnce() -> Duration,
     ) -> bool {
@@ -178,10 +178,10 @@ impl Auth {
         if !self.is_enabled() {
             return false;
         }
-        let token = who.0.as_ref().and_then(|fields| fields.token.as_ref());
+        let token = credentials.0.as_ref().and_then(|fields| fields.token.as_ref());
         let text = token.and_then(|token| token.to_str().ok()).unwrap_or_default();
-        split_token(strip_bearer_prefix(text)).is_some_and(|(letters, index)| {
-            index >= applied && tokens.lock().lookup_user(letters, now()).is_none()
+        split_token(strip_bearer_prefix(text)).is_some_and(|(prefix, index)| {
+            index >= applied && tokens.lock().lookup_user(prefix, now()).is_none()
         })
     }
 
@@ -218,9 +218,11 @@ impl Auth {
         }
         loop {
             let mut random = [0; TOKEN_RANDOM_BYTES];
-            SystemRandom::new().fill(&mut random).expect("the system has random numbers");
-            if let Some(letters) = etched_auth_store::prefix_from_random(&random) {
-                return letters;
+            SystemRandom::new()
+                .fill(&mut random)
+                .expect("the system's random number generator works");
+            if let Some(prefix) = etched_auth_store::prefix_from_random(&random) {
+                return prefix;
             }
         }
     }
@@ -274,9 +276,9 @@ mod tests {
     }
 
     async fn signed_concurrently() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let key = directory.path().join("key");
-        std::fs::write(&key, "secret").expect("written");
+        std::fs::write(&key, "secret").expect("the write succeeds");
         let options = JwtOptions {
             sign_method: "HS256".to_owned(),
             private_key: Some(key),

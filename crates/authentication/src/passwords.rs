@@ -8,7 +8,7 @@ use bcrypt::Version;
 use etched_apply::error::Error;
 use etched_auth_store::Password;
 
-use super::verified::PasswordCache;
+use super::password_cache::PasswordCache;
 use super::workers::WorkerPool;
 
 /// How many bytes of a password bcrypt uses.
@@ -31,7 +31,7 @@ impl Passwords {
     /// Creates a hasher with the bcrypt cost `cost`. Uses the default cost if `cost` is outside bcrypt's range.
     pub(super) fn new(cost: u64) -> Self {
         let cost = match u32::try_from(cost) {
-            Ok(fits) if COSTS.contains(&cost) => fits,
+            Ok(cost_u32) if COSTS.contains(&cost) => cost_u32,
             _ => {
                 tracing::warn!(
                     "min-cost" = COSTS.start(),
@@ -46,8 +46,8 @@ impl Passwords {
         let cores = etched_system::cores();
         // Use one thread of normal priority for each of half of the cores. For each remaining core, use a thread of low
         // priority, which yields the CPU to requests.
-        let own = (cores / 2).max(1);
-        let workers = WorkerPool::new("passwords", own, cores - own);
+        let threads = (cores / 2).max(1);
+        let workers = WorkerPool::new("passwords", threads, cores - threads);
         Self { cost, workers, cache: PasswordCache::new() }
     }
 
@@ -75,9 +75,11 @@ impl Passwords {
         self.workers
             .run(move || {
                 let mut salt = [0; 16];
-                SystemRandom::new().fill(&mut salt).expect("the system has random numbers");
-                let hash =
-                    bcrypt::hash_with_salt(password, cost, salt).expect("a cost that bcrypt has");
+                SystemRandom::new()
+                    .fill(&mut salt)
+                    .expect("the system's random number generator works");
+                let hash = bcrypt::hash_with_salt(password, cost, salt)
+                    .expect("the cost is in bcrypt's valid range");
                 hash.format_for_version(Version::TwoA)
             })
             .await
@@ -112,7 +114,7 @@ impl Passwords {
         if let (_, revision, _, true) = lookup()? {
             return Ok(Some(revision));
         }
-        let turn = self.workers.acquire().await?;
+        let permit = self.workers.acquire().await?;
         // Another login may have verified the same password while this one was queued.
         let (hash, revision, digest, is_cached) = lookup()?;
         if is_cached {
@@ -120,12 +122,12 @@ impl Passwords {
         }
         let hash = hash.unwrap_or_else(|| format!("$2a${:02}${DUMMY_HASH}", self.cost).into());
         let password = password.to_owned();
-        let fits = turn.run(move || {
+        let matches = permit.run(move || {
             // An invalid hash, such as an empty one, matches no password.
             let hash = std::str::from_utf8(&hash).unwrap_or_default();
             bcrypt::verify(password, hash).unwrap_or(false)
         });
-        match (fits.await?, digest) {
+        match (matches.await?, digest) {
             (true, Some(digest)) => {
                 self.cache.insert(digest, revision);
                 Ok(Some(revision))
@@ -155,7 +157,7 @@ pub(crate) mod tests {
     use crate::workers::WAITING_MAX;
 
     const REVISION: u64 = 7;
-    const RIGHT: Result<Option<u64>, Error> = Ok(Some(REVISION));
+    const ACCEPTED: Result<Option<u64>, Error> = Ok(Some(REVISION));
 
     /// Returns a user's stored password at [`REVISION`].
     fn stored(hash: Option<&str>) -> Result<Password, Error> {
@@ -173,7 +175,7 @@ pub(crate) mod tests {
         let hash = passwords.hash("secret".to_owned()).await.expect("a hash");
         assert!(hash.starts_with("$2a$04$") && hash.len() == 60, "{hash}");
         let check = async |password| passwords.check(password, || stored(Some(&hash))).await;
-        assert_eq!(check("secret").await, RIGHT);
+        assert_eq!(check("secret").await, ACCEPTED);
         assert_eq!(check("Secret").await, Ok(None));
         assert_ne!(passwords.hash("secret".to_owned()).await.as_deref(), Ok(&hash[..]));
     }
@@ -181,7 +183,7 @@ pub(crate) mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn a_hash_of_another_program_is_understood() {
         let hash = "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
-        assert_eq!(passwords().check("U*U", || stored(Some(hash))).await, RIGHT);
+        assert_eq!(passwords().check("U*U", || stored(Some(hash))).await, ACCEPTED);
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -190,15 +192,15 @@ pub(crate) mod tests {
         for hash in [None, Some(""), Some("$2a$04$x"), Some("plain")] {
             assert_eq!(passwords.check("", || stored(hash)).await, Ok(None), "{hash:?}");
         }
-        let nobody = format!("$2a$04${DUMMY_HASH}");
-        assert!(bcrypt::verify("x", &nobody).is_ok(), "it is looked at like any other");
+        let dummy_hash = format!("$2a$04${DUMMY_HASH}");
+        assert!(bcrypt::verify("x", &dummy_hash).is_ok(), "the dummy hash is a valid bcrypt hash");
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn an_empty_password_is_one_and_a_long_one_is_refused() {
         let passwords = passwords();
         let hash = passwords.hash(String::new()).await.expect("a hash");
-        assert_eq!(passwords.check("", || stored(Some(&hash))).await, RIGHT);
+        assert_eq!(passwords.check("", || stored(Some(&hash))).await, ACCEPTED);
         assert!(passwords.hash("x".repeat(72)).await.is_ok());
         assert_eq!(passwords.hash("x".repeat(73)).await, Err(Error::PasswordTooLong));
     }
@@ -211,20 +213,20 @@ pub(crate) mod tests {
         let busy = passwords.occupy(threads()).await;
         let mut waiting: Vec<_> = (0..100).map(|_| Box::pin(check("secret"))).collect();
         for login in &mut waiting {
-            assert_eq!(futures_poll(login.as_mut()).await, None, "all threads are busy");
+            assert_eq!(poll_once(login.as_mut()).await, None, "all threads are busy");
         }
         let before = passwords.workers.started_jobs();
         busy.end().await;
         for login in waiting {
-            assert_eq!(login.await, RIGHT);
+            assert_eq!(login.await, ACCEPTED);
         }
         let hashed = passwords.workers.started_jobs() - before;
         assert!((1..=threads()).contains(&hashed), "hashed {hashed} times");
         let _busy = passwords.occupy(threads()).await;
-        assert_eq!(futures_poll(pin!(check("secret"))).await, Some(RIGHT));
-        assert_eq!(futures_poll(pin!(check("Secret"))).await, None, "a wrong one is hashed");
+        assert_eq!(poll_once(pin!(check("secret"))).await, Some(ACCEPTED));
+        assert_eq!(poll_once(pin!(check("Secret"))).await, None, "a wrong password is hashed");
         passwords.invalidate_cache(REVISION + 1);
-        assert_eq!(futures_poll(pin!(check("secret"))).await, None);
+        assert_eq!(poll_once(pin!(check("secret"))).await, None);
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -237,10 +239,10 @@ pub(crate) mod tests {
         assert!(passwords.hash("one more".to_owned()).await.is_ok());
     }
 
-    async fn futures_poll<T>(future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> Option<T> {
+    async fn poll_once<T>(future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> Option<T> {
         let mut future = Some(future);
         std::future::poll_fn(move |cx| {
-            let polled = future.take().expect("polled once").poll(cx);
+            let polled = future.take().expect("the future is polled only once").poll(cx);
             std::task::Poll::Ready(match polled {
                 std::task::Poll::Ready(value) => Some(value),
                 std::task::Poll::Pending => None,
@@ -281,7 +283,7 @@ pub(crate) mod tests {
                 let mut job: Running<'_> = Box::pin(self.workers.run(move || {
                     let _ = opened.recv();
                 }));
-                match futures_poll(job.as_mut()).await {
+                match poll_once(job.as_mut()).await {
                     None => busy.waiting.push(job),
                     Some(refused) => {
                         assert_eq!(refused, Err(Error::TooManyRequests));

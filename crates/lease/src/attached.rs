@@ -181,7 +181,11 @@ impl AttachedKeys {
         }
         self.key_bytes -= key.len();
         self.free.push(number);
-        debug_assert_eq!(self.by_key.len() + self.free.len(), self.slots.len(), "a slot was lost");
+        debug_assert_eq!(
+            self.by_key.len() + self.free.len(),
+            self.slots.len(),
+            "a slot is neither used nor free"
+        );
         debug_assert!(
             !self.by_key.is_empty() || self.key_bytes == 0,
             "an empty table has no bytes"

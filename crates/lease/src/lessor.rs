@@ -266,7 +266,7 @@ impl Lessor {
             NO_LEASE => {}
             other => self.detach(key, other),
         }
-        let lease = self.leases.get_mut(&id).expect("looked up above");
+        let lease = self.leases.get_mut(&id).expect("the lease was looked up above");
         self.attached.insert(&mut lease.keys, key.clone(), id);
         Ok(())
     }
@@ -274,7 +274,7 @@ impl Lessor {
     /// Detaches `key` from lease `id`. Does nothing if it is not attached there.
     pub fn detach(&mut self, key: &[u8], id: i64) {
         if self.attached.lease_of(key) == Some(id) {
-            let lease = self.leases.get_mut(&id).expect("a key hangs only on a lease that exists");
+            let lease = self.leases.get_mut(&id).expect("an attached key's lease exists");
             self.attached.remove(&mut lease.keys, key);
         }
     }
@@ -397,12 +397,13 @@ impl Lessor {
         }
         let seconds = u16::try_from(pause.div_ceil(NANOS_PER_SECOND)).unwrap_or(u16::MAX);
         let extended = self.leases.iter_mut().filter_map(|(id, lease)| {
-            let full = after_seconds(now, lease.ttl);
-            let needs_time = lease.expiry > self.expiry_cutoff && lease.expiry < now.midpoint(full);
+            let full_expiry = after_seconds(now, lease.ttl);
+            let needs_time =
+                lease.expiry > self.expiry_cutoff && lease.expiry < now.midpoint(full_expiry);
             let has_credit = lease.pause_credit_secs < u16::try_from(lease.ttl).unwrap_or(u16::MAX);
             (needs_time && has_credit).then(|| {
                 lease.pause_credit_secs = lease.pause_credit_secs.saturating_add(seconds);
-                (*id, lease.expiry.saturating_add(pause).min(full))
+                (*id, lease.expiry.saturating_add(pause).min(full_expiry))
             })
         });
         for (id, expiry) in extended.collect::<Vec<_>>() {
@@ -432,8 +433,10 @@ impl Lessor {
         let mut ids = Vec::new();
         let mut keys = 0;
         while ids.len() < max && keys < KEYS_PER_LATE_PASS {
-            let late = if keys < KEYS_PER_PASS { 0 } else { DEFERRAL_MAX };
-            let Some(id) = self.expiring.pop_due(expiry_cutoff.saturating_sub(late)) else { break };
+            let deferral = if keys < KEYS_PER_PASS { 0 } else { DEFERRAL_MAX };
+            let Some(id) = self.expiring.pop_due(expiry_cutoff.saturating_sub(deferral)) else {
+                break;
+            };
             let lease = self.leases.get_mut(&id).expect("a queued lease exists");
             debug_assert!(lease.expiry <= expiry_cutoff, "lease {id:x} would end early");
             keys += lease.keys.len();
@@ -468,11 +471,11 @@ impl Lessor {
             let Some(id) = self.checkpoints.pop_due(now) else { break };
             let lease = self.leases.get_mut(&id).expect("a queued lease exists");
             lease.checkpoint_at = FOREVER;
-            let left = lease.expiry.saturating_sub(now);
-            let remaining_ttl = to_seconds(left.div_ceil(NANOS_PER_SECOND));
+            let remaining = lease.expiry.saturating_sub(now);
+            let remaining_ttl = to_seconds(remaining.div_ceil(NANOS_PER_SECOND));
             if remaining_ttl >= lease.ttl {
                 self.schedule_checkpoint(id, now);
-            } else if left > 0 {
+            } else if remaining > 0 {
                 lease.checkpointing = true;
                 due.push(Checkpoint { id, remaining_ttl });
             }
@@ -537,11 +540,6 @@ impl Lessor {
         Listing::new(self.leases.iter().map(|(id, lease)| (lease.expiry, *id)))
     }
 
-    /// The granted TTLs of all leases in seconds, in any order; for metrics.
-    pub fn granted_ttls(&self) -> impl Iterator<Item = i64> + '_ {
-        self.leases.values().map(|lease| lease.ttl)
-    }
-
     /// The number of leases.
     pub fn lease_count(&self) -> usize {
         self.leases.len()
@@ -564,14 +562,21 @@ impl Lessor {
 
     /// Checks the invariants of `expiring` and `checkpoints`.
     fn debug_assert_queues(&self) {
-        let timed = if self.primary { self.leases.len() } else { 0 };
-        debug_assert_eq!(self.expiring.len(), timed, "a primary queues each lease exactly once");
-        debug_assert!(self.checkpoints.len() <= timed, "a lease has at most one checkpoint due");
+        let expected_len = if self.primary { self.leases.len() } else { 0 };
+        debug_assert_eq!(
+            self.expiring.len(),
+            expected_len,
+            "a primary queues each lease exactly once"
+        );
+        debug_assert!(
+            self.checkpoints.len() <= expected_len,
+            "a lease has at most one checkpoint due"
+        );
     }
 
     fn set_expiry(&mut self, id: i64, expiry: u64) {
         debug_assert!(self.primary, "only the leader expires leases");
-        let lease = self.leases.get_mut(&id).expect("the caller looked it up");
+        let lease = self.leases.get_mut(&id).expect("the caller checked that the lease exists");
         self.expiring.remove(lease.due_at, id);
         lease.expiry = expiry;
         lease.due_at = expiry;
@@ -581,7 +586,7 @@ impl Lessor {
     fn schedule_checkpoint(&mut self, id: i64, now: u64) {
         debug_assert!(self.primary, "only the leader proposes checkpoints");
         let Some(interval) = self.options.checkpoints else { return };
-        let lease = self.leases.get_mut(&id).expect("the caller looked it up");
+        let lease = self.leases.get_mut(&id).expect("the caller checked that the lease exists");
         debug_assert!(!lease.checkpointing, "lease {id:x} has a checkpoint in flight");
         self.checkpoints.remove(lease.checkpoint_at, id);
         lease.checkpoint_at = FOREVER;

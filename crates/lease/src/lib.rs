@@ -68,7 +68,7 @@ pub const CHECKPOINTS_PER_PROPOSAL: usize = 1000;
 /// # Panics
 /// If `heartbeat` is zero. Configuration validation rejects that value.
 pub fn min_ttl(heartbeat: Duration, election_timeout: Duration) -> i64 {
-    assert!(!heartbeat.is_zero(), "the heartbeat interval was validated");
+    assert!(!heartbeat.is_zero(), "the heartbeat interval must not be zero");
     let election_ticks = election_timeout.as_millis() / heartbeat.as_millis().max(1);
     let ticks = u32::try_from(3 * election_ticks / 2).unwrap_or(u32::MAX);
     let min = heartbeat.saturating_mul(ticks);

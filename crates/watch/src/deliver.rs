@@ -20,7 +20,7 @@ pub(super) const PREV_KV_READS_MAX: usize = 1000;
 pub(super) struct Recipients {
     recipients: Vec<Recipient>,
     /// Whether any recipient has a per-event permission check.
-    are_guarded: bool,
+    has_permission_checks: bool,
 }
 
 /// One watcher's events, as indexes into the revision's event list. Usually a watcher has only one event.
@@ -28,14 +28,14 @@ pub(super) struct Recipients {
 struct Recipient {
     watcher: Id,
     first: usize,
-    more: Vec<usize>,
+    other_positions: Vec<usize>,
 }
 
 /// The most recently encoded event list, reused if the next watcher receives the same events.
 struct LastEvents {
     prev_kv: bool,
     first: usize,
-    more: Vec<usize>,
+    other_positions: Vec<usize>,
     events: Events,
 }
 
@@ -49,14 +49,14 @@ impl Recipients {
         find: impl Fn(&[u8], &mut dyn FnMut(Id)),
     ) {
         self.recipients.clear();
-        self.are_guarded = false;
+        self.has_permission_checks = false;
         for (position, event) in events.iter().enumerate() {
             find(event.key(), &mut |id| {
                 let watcher = watchers.get_mut(id).expect("an indexed watcher exists");
                 let revision = event.revision.main;
                 let is_new = watcher.start <= revision && watcher.seen < revision;
                 if is_new && watcher.options.accepts(event.is_delete()) {
-                    self.are_guarded |= watcher.permission_check.is_some();
+                    self.has_permission_checks |= watcher.permission_check.is_some();
                     add(&mut self.recipients, id, watcher, position);
                 }
             });
@@ -70,9 +70,10 @@ impl Recipients {
         watchers: &Slab<Watcher>,
     ) -> Vec<(Id, String)> {
         let mut forbidden = Vec::new();
-        if self.are_guarded {
+        if self.has_permission_checks {
             self.recipients.retain(|recipient| {
-                let watcher = watchers.get(recipient.watcher).expect("a concerned watcher exists");
+                let watcher =
+                    watchers.get(recipient.watcher).expect("a recipient's watcher exists");
                 let keys = recipient.positions().map(|position| events[position].key());
                 let Some(reason) = watcher.denial_reason(keys) else { return true };
                 forbidden.push((recipient.watcher, reason));
@@ -85,11 +86,12 @@ impl Recipients {
     /// Marks the events whose previous value a watcher needs. Returns whether those values should be read ahead, which
     /// is the case if there is at least one and there are no more than [`PREV_KV_READS_MAX`].
     pub(super) fn mark_previous(&self, events: &mut [Event<'_>], watchers: &Slab<Watcher>) -> bool {
-        let wants = |recipient: &&Recipient| {
+        let wants_prev_kv = |recipient: &&Recipient| {
             watchers.get(recipient.watcher).is_some_and(|candidate| candidate.options.prev_kv)
         };
         let mut count = 0;
-        for position in self.recipients.iter().filter(wants).flat_map(Recipient::positions) {
+        for position in self.recipients.iter().filter(wants_prev_kv).flat_map(Recipient::positions)
+        {
             let event = &mut events[position];
             if !event.needs_previous && event.lacks_previous() {
                 event.needs_previous = true;
@@ -99,21 +101,22 @@ impl Recipients {
         (1..=PREV_KV_READS_MAX).contains(&count)
     }
 
-    /// Queues one response for each watcher. Adds a watcher to `slow` if its stream is full, or if more than
+    /// Queues one response for each watcher. Adds a watcher to `slow_watchers` if its stream is full, or if more than
     /// [`PREV_KV_READS_MAX`] values would have to be read for it.
     pub(super) fn deliver(
         &mut self,
         events: &mut [Event<'_>],
         watchers: &mut Slab<Watcher>,
         history: &dyn EventStore,
-        slow: &mut Vec<Id>,
+        slow_watchers: &mut Vec<Id>,
         wakes: &mut WakeList,
     ) -> Result<(), RecordsError> {
         let Some(revision) = events.first().map(|event| event.revision.main) else { return Ok(()) };
         let mut last_events = None::<LastEvents>;
         let mut read = 0;
         for recipient in &self.recipients {
-            let watcher = watchers.get_mut(recipient.watcher).expect("a concerned watcher exists");
+            let watcher =
+                watchers.get_mut(recipient.watcher).expect("a recipient's watcher exists");
             debug_assert!(
                 watcher.reported < revision,
                 "revision {revision} follows a response for {}",
@@ -121,15 +124,15 @@ impl Recipients {
             );
             let prev_kv = watcher.options.prev_kv;
             if prev_kv {
-                let lacking = recipient
+                let missing_prev_kvs = recipient
                     .positions()
                     .filter(|position| events[*position].lacks_previous())
                     .count();
-                if read + lacking > PREV_KV_READS_MAX {
-                    slow.push(recipient.watcher);
+                if read + missing_prev_kvs > PREV_KV_READS_MAX {
+                    slow_watchers.push(recipient.watcher);
                     continue;
                 }
-                read += lacking;
+                read += missing_prev_kvs;
             }
             if !last_events
                 .as_ref()
@@ -139,11 +142,11 @@ impl Recipients {
                 last_events = Some(LastEvents {
                     prev_kv,
                     first: recipient.first,
-                    more: recipient.more.clone(),
+                    other_positions: recipient.other_positions.clone(),
                     events: list,
                 });
             }
-            let list = last_events.as_ref().expect("made above").events.clone();
+            let list = last_events.as_ref().expect("the event list was built above").events.clone();
             let watch_id = watcher.watch_id;
             let fragment = watcher.options.fragment;
             let item = Item::Events { watch_id, revision, fragment, events: list };
@@ -151,7 +154,7 @@ impl Recipients {
                 watcher.skips_progress = true;
                 watcher.reported = revision;
             } else {
-                slow.push(recipient.watcher);
+                slow_watchers.push(recipient.watcher);
             }
         }
         Ok(())
@@ -160,10 +163,14 @@ impl Recipients {
 
 fn add(recipients: &mut Vec<Recipient>, id: Id, watcher: &mut Watcher, position: usize) {
     match recipients.get_mut(watcher.recipient_position) {
-        Some(recipient) if recipient.watcher == id => recipient.more.push(position),
+        Some(recipient) if recipient.watcher == id => recipient.other_positions.push(position),
         _ => {
             watcher.recipient_position = recipients.len();
-            recipients.push(Recipient { watcher: id, first: position, more: Vec::new() });
+            recipients.push(Recipient {
+                watcher: id,
+                first: position,
+                other_positions: Vec::new(),
+            });
         }
     }
 }
@@ -171,7 +178,7 @@ fn add(recipients: &mut Vec<Recipient>, id: Id, watcher: &mut Watcher, position:
 impl Recipient {
     /// Returns the indexes of this watcher's events in the revision.
     fn positions(&self) -> impl Iterator<Item = usize> {
-        std::iter::once(self.first).chain(self.more.iter().copied())
+        std::iter::once(self.first).chain(self.other_positions.iter().copied())
     }
 
     fn encode_events(
@@ -181,12 +188,12 @@ impl Recipient {
         history: &dyn EventStore,
     ) -> Result<Events, RecordsError> {
         let first = events[self.first].encoded(prev_kv, history)?;
-        if self.more.is_empty() {
+        if self.other_positions.is_empty() {
             return Ok(Events::One(first));
         }
-        let mut list: Vec<Bytes> = Vec::with_capacity(1 + self.more.len());
+        let mut list: Vec<Bytes> = Vec::with_capacity(1 + self.other_positions.len());
         list.push(first);
-        for position in &self.more {
+        for position in &self.other_positions {
             list.push(events[*position].encoded(prev_kv, history)?);
         }
         Ok(Events::Many(Arc::new(list)))
@@ -196,8 +203,10 @@ impl Recipient {
 impl LastEvents {
     fn matches(&self, recipient: &Recipient, prev_kv: bool) -> bool {
         // Avoid comparing two empty lists, because their dangling pointers make memcmp slow (100 ns).
-        let same =
-            || self.more.is_empty() && recipient.more.is_empty() || self.more == recipient.more;
-        self.prev_kv == prev_kv && self.first == recipient.first && same()
+        let same_positions = || {
+            self.other_positions.is_empty() && recipient.other_positions.is_empty()
+                || self.other_positions == recipient.other_positions
+        };
+        self.prev_kv == prev_kv && self.first == recipient.first && same_positions()
     }
 }

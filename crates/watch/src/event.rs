@@ -66,7 +66,7 @@ impl<'a> Event<'a> {
                 let prev = prev.map(|prev| encode(self.revision, self.record, Some(&prev)));
                 self.with_prev = prev.or_else(|| Some(self.without_prev()));
             }
-            return Ok(self.with_prev.clone().expect("set above"));
+            return Ok(self.with_prev.clone().expect("with_prev was set above"));
         }
         Ok(self.without_prev())
     }

@@ -56,7 +56,7 @@ impl<T: Copy> Index<T> {
             Span::Key(key) => self.keys.get_mut(key),
             Span::Range(range) => self.ranges.get_mut(range),
         };
-        let items = items.expect("an item that was inserted has its list");
+        let items = items.expect("the span of an inserted item is in the index");
         items.swap_remove(position);
         let moved = items.get(position).copied();
         if items.is_empty() {

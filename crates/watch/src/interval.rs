@@ -46,7 +46,7 @@ impl Interval {
             (None, None) => Ordering::Equal,
             (None, Some(_)) => Ordering::Greater,
             (Some(_), None) => Ordering::Less,
-            (Some(mine), Some(theirs)) => mine.cmp(theirs),
+            (Some(end), Some(other_end)) => end.cmp(other_end),
         }
     }
 
@@ -204,21 +204,21 @@ impl<T> IntervalTree<T> {
     }
 
     fn rotate_left(&mut self, at: u32) -> u32 {
-        let up = self.nodes[at as usize].right;
-        self.nodes[at as usize].right = self.nodes[up as usize].left;
-        self.nodes[up as usize].left = at;
+        let new_root = self.nodes[at as usize].right;
+        self.nodes[at as usize].right = self.nodes[new_root as usize].left;
+        self.nodes[new_root as usize].left = at;
         self.refresh(at);
-        self.refresh(up);
-        up
+        self.refresh(new_root);
+        new_root
     }
 
     fn rotate_right(&mut self, at: u32) -> u32 {
-        let up = self.nodes[at as usize].left;
-        self.nodes[at as usize].left = self.nodes[up as usize].right;
-        self.nodes[up as usize].right = at;
+        let new_root = self.nodes[at as usize].left;
+        self.nodes[at as usize].left = self.nodes[new_root as usize].right;
+        self.nodes[new_root as usize].right = at;
         self.refresh(at);
-        self.refresh(up);
-        up
+        self.refresh(new_root);
+        new_root
     }
 
     fn height(&self, at: u32) -> u32 {
@@ -230,8 +230,8 @@ impl<T> IntervalTree<T> {
         let mut furthest = at;
         for child in [left, right] {
             if let Some(node) = self.nodes.get(child as usize) {
-                let theirs = &self.nodes[node.furthest as usize].interval;
-                if theirs.compare_ends(&self.nodes[furthest as usize].interval).is_gt() {
+                let child_interval = &self.nodes[node.furthest as usize].interval;
+                if child_interval.compare_ends(&self.nodes[furthest as usize].interval).is_gt() {
                     furthest = node.furthest;
                 }
             }
@@ -284,11 +284,15 @@ mod tests {
             let mut found = Vec::new();
             tree.visit(&key, &mut |items| found.extend_from_slice(items));
             found.sort_unstable();
-            let holds = |range: &Interval| range.start[..] <= key[..] && range.ends_after(&key);
-            let expected: Vec<u32> =
-                model.iter().filter(|(range, _)| holds(range)).map(|(_, item)| *item).collect();
+            let contains_key =
+                |range: &Interval| range.start[..] <= key[..] && range.ends_after(&key);
+            let expected: Vec<u32> = model
+                .iter()
+                .filter(|(range, _)| contains_key(range))
+                .map(|(_, item)| *item)
+                .collect();
             assert_eq!(found, expected);
         }
-        assert!(tree.nodes.len() < 41 * 41, "places of removed ranges are used again");
+        assert!(tree.nodes.len() < 41 * 41, "the nodes of removed ranges are reused");
     }
 }

@@ -171,9 +171,9 @@ impl Outbox {
     pub(super) fn push_ahead(&self, item: Item, canceled: Option<i64>, wakes: &mut WakeList) {
         let mut state = self.state.lock();
         let position = state.position_ahead_of_reserve();
-        let passed = state.queue.split_off(position);
+        let overtaken = state.queue.split_off(position);
         self.put(&mut state, item, wakes);
-        for item in passed {
+        for item in overtaken {
             if item.watcher() == canceled {
                 state.bytes -= item.cost();
                 state.events -= item.events();
@@ -215,9 +215,9 @@ impl Outbox {
     /// available.
     pub(super) fn register_if_full(&self) -> bool {
         let mut state = self.state.lock();
-        let full = self.catch_up_capacity(&state) == 0;
-        state.capacity_wanted |= full;
-        full
+        let is_full = self.catch_up_capacity(&state) == 0;
+        state.capacity_wanted |= is_full;
+        is_full
     }
 
     /// Returns the number of bytes that one catch-up round may queue.
@@ -359,12 +359,12 @@ impl Outbox {
         max_bytes: usize,
         items: &mut Vec<Item>,
     ) -> (Drained, Option<Waker>) {
-        let mut taken = 0;
+        let mut taken_bytes = 0;
         while let Some(item) = state.queue.front() {
-            if !items.is_empty() && taken + item.cost() > max_bytes {
+            if !items.is_empty() && taken_bytes + item.cost() > max_bytes {
                 break;
             }
-            taken += item.cost();
+            taken_bytes += item.cost();
             state.events -= item.events();
             state.events_taken += item.events() as u64;
             items.extend(state.queue.pop_front());
@@ -372,7 +372,7 @@ impl Outbox {
                 break;
             }
         }
-        state.bytes -= taken;
+        state.bytes -= taken_bytes;
         debug_assert!(
             !state.queue.is_empty() || state.bytes == 0 && state.events == 0,
             "an empty outbox counts {} bytes and {} events",
@@ -384,11 +384,11 @@ impl Outbox {
         if state.queue.is_empty() && state.queue.capacity() > QUEUE_CAPACITY_MAX {
             state.queue = VecDeque::new();
         }
-        let low = state.bytes <= self.limits.outbox_bytes / 2 || self.has_reserve(state);
-        let capacity_made = low && std::mem::take(&mut state.capacity_wanted);
-        let requester = if low { state.requester.take() } else { None };
+        let is_low = state.bytes <= self.limits.outbox_bytes / 2 || self.has_reserve(state);
+        let capacity_freed = is_low && std::mem::take(&mut state.capacity_wanted);
+        let requester = if is_low { state.requester.take() } else { None };
         let open = !state.closed || !items.is_empty();
-        (Drained { open, capacity_freed: capacity_made }, requester)
+        (Drained { open, capacity_freed }, requester)
     }
 }
 

@@ -41,6 +41,10 @@ impl Reserve {
 
 impl Drop for Reserve {
     fn drop(&mut self) {
-        debug_assert_eq!(*self.used.get_mut(), 0, "an outbox has kept its share");
+        debug_assert_eq!(
+            *self.used.get_mut(),
+            0,
+            "an outbox did not release its share of the reserve"
+        );
     }
 }

@@ -74,10 +74,10 @@ pub(super) struct SpillBuffer {
 #[derive(Debug, Default)]
 struct Entries {
     /// Keyed by sequence number, so the oldest comes first.
-    all: BTreeMap<u64, Arc<Entry>>,
+    by_number: BTreeMap<u64, Arc<Entry>>,
     by_addresses: FxHashMap<u64, u64>,
     last_number: u64,
-    /// The total memory size of `all`.
+    /// The total memory size of `by_number`.
     bytes: usize,
 }
 
@@ -126,9 +126,10 @@ impl SpillBuffer {
         events.iter().for_each(|event| address(event).hash(&mut hasher));
         let addresses = hasher.finish();
         let mut entries = self.entries.lock();
-        if let Some(same) = entries.by_addresses.get(&addresses).and_then(|at| entries.all.get(at))
-            && same.events.iter().map(address).eq(events.iter().map(address))
-            && let Some(handle) = same.handle.upgrade()
+        if let Some(existing) =
+            entries.by_addresses.get(&addresses).and_then(|at| entries.by_number.get(at))
+            && existing.events.iter().map(address).eq(events.iter().map(address))
+            && let Some(handle) = existing.handle.upgrade()
         {
             return handle;
         }
@@ -139,7 +140,7 @@ impl SpillBuffer {
         let entry = Entry::new(events, addresses, Arc::downgrade(&handle));
         entries.bytes += entry.memory();
         entries.by_addresses.insert(addresses, number);
-        entries.all.insert(number, Arc::new(entry));
+        entries.by_number.insert(number, Arc::new(entry));
         self.needs_spill.fetch_or(entries.bytes > self.limits.budget, Ordering::Relaxed);
         handle
     }
@@ -168,16 +169,19 @@ impl SpillBuffer {
 
     fn oldest_in_excess(&self, before: u64) -> Option<(u64, Arc<Entry>)> {
         let entries = self.entries.lock();
-        let (number, entry) = entries.all.range(..before).next()?;
+        let (number, entry) = entries.by_number.range(..before).next()?;
         (entries.bytes > self.limits.budget).then(|| (*number, Arc::clone(entry)))
     }
 }
 
 impl Entries {
     fn remove(&mut self, number: u64) {
-        let Some(entry) = self.all.remove(&number) else { return };
+        let Some(entry) = self.by_number.remove(&number) else { return };
         self.bytes -= entry.memory();
-        debug_assert!(!self.all.is_empty() || self.bytes == 0, "an empty buffer has no bytes");
+        debug_assert!(
+            !self.by_number.is_empty() || self.bytes == 0,
+            "an empty buffer has no bytes"
+        );
         self.by_addresses.remove(&entry.addresses);
     }
 }
@@ -239,7 +243,7 @@ impl SpillableEvents {
 
     /// Copies up to `max_len` leading bytes. Returns `None` if they are not in memory.
     pub fn copy(&self, max_len: usize) -> Option<Bytes> {
-        let entry = Arc::clone(self.handle.entries.lock().all.get(&self.handle.number)?);
+        let entry = Arc::clone(self.handle.entries.lock().by_number.get(&self.handle.number)?);
         Some(entry.copy(self.range.start..self.range.start + max_len.min(self.remaining())))
     }
 
@@ -251,7 +255,11 @@ impl SpillableEvents {
         if let Some(piece) = self.copy(max_len) {
             return Ok(piece);
         }
-        let spilled = self.handle.spilled.get().expect("set before the entry is removed");
+        let spilled = self
+            .handle
+            .spilled
+            .get()
+            .expect("an entry is spilled before it is removed from memory");
         spilled.read(self.range.start, max_len.min(self.remaining()))
     }
 }

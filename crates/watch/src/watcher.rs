@@ -122,7 +122,11 @@ impl ReadyQueue {
         let next = self.by_ticket.remove(&(cursor.ticket, id));
         debug_assert_eq!(next, Some(cursor.next), "a ready watcher is queued at its cursor");
         self.by_next.remove(&(cursor.next, id));
-        debug_assert_eq!(self.by_ticket.len(), self.by_next.len(), "both orders have each watcher");
+        debug_assert_eq!(
+            self.by_ticket.len(),
+            self.by_next.len(),
+            "both indexes contain the same watchers"
+        );
     }
 
     /// The watcher that has waited longest, and its next revision.

@@ -34,28 +34,32 @@ fn leader(options: Options) -> Lessor {
 fn with_leases(count: i64, ttl: i64) -> Lessor {
     let mut lessor = leader(OPTIONS);
     for id in 1..=count {
-        lessor.grant(id, ttl, START).expect("a fresh id");
+        lessor.grant(id, ttl, START).expect("the lease id is unused");
     }
     lessor
 }
 
 #[test]
 fn the_smallest_ttl_is_one_and_a_half_election_timeouts_rounded_up() {
-    let of = |heartbeat, election| {
+    let min_ttl_for = |heartbeat, election| {
         min_ttl(Duration::from_millis(heartbeat), Duration::from_millis(election))
     };
-    assert_eq!(of(100, 1000), 2);
-    assert_eq!(of(500, 5000), 8);
-    assert_eq!(of(10, 100), 1);
-    assert_eq!(of(300, 1000), 2, "the election timeout is counted in whole ticks: 3 x 300 ms");
-    assert_eq!(of(1, 50_000), 75);
+    assert_eq!(min_ttl_for(100, 1000), 2);
+    assert_eq!(min_ttl_for(500, 5000), 8);
+    assert_eq!(min_ttl_for(10, 100), 1);
+    assert_eq!(
+        min_ttl_for(300, 1000),
+        2,
+        "the election timeout is counted in whole ticks: 3 x 300 ms"
+    );
+    assert_eq!(min_ttl_for(1, 50_000), 75);
 }
 
 #[test]
 fn small_zero_and_negative_ttls_are_raised_to_the_minimum() {
     let mut lessor = follower();
-    for (id, asked) in [(1, 1), (2, 0), (3, -5), (4, i64::MIN)] {
-        assert_eq!(lessor.grant(id, asked, START).unwrap().ttl, 2);
+    for (id, requested) in [(1, 1), (2, 0), (3, -5), (4, i64::MIN)] {
+        assert_eq!(lessor.grant(id, requested, START).unwrap().ttl, 2);
     }
     assert_eq!(lessor.grant(5, 3, START).unwrap().ttl, 3);
 }
@@ -150,19 +154,19 @@ fn the_keys_of_a_lease_can_be_looked_at_in_parts_while_they_change() {
     for name in ["a", "b", "c", "d", "e"] {
         lessor.attach(&key(name), 1).expect("a lease");
     }
-    let all: Vec<_> = lessor.keys_of(1).cloned().collect();
+    let keys: Vec<_> = lessor.keys_of(1).cloned().collect();
     let after = |lessor: &Lessor, name: &Bytes| {
         lessor.keys_after(1, name).map(|keys| keys.cloned().collect::<Vec<_>>())
     };
-    assert_eq!(after(&lessor, &all[1]).as_deref(), Some(&all[2..]));
+    assert_eq!(after(&lessor, &keys[1]).as_deref(), Some(&keys[2..]));
     lessor.attach(&key("new"), 1).expect("a lease");
-    lessor.attach(&all[1], 1).expect("a lease");
-    lessor.detach(&all[2], 1);
-    assert_eq!(after(&lessor, &all[1]).as_deref(), Some(&all[3..]));
-    assert_eq!(after(&lessor, &all[2]), None, "it hangs nowhere");
-    lessor.attach(&all[1], 2).expect("a lease");
-    assert_eq!(after(&lessor, &all[1]), None, "it hangs on another");
-    assert_eq!(after(&lessor, &all[4]), Some(Vec::new()));
+    lessor.attach(&keys[1], 1).expect("a lease");
+    lessor.detach(&keys[2], 1);
+    assert_eq!(after(&lessor, &keys[1]).as_deref(), Some(&keys[3..]));
+    assert_eq!(after(&lessor, &keys[2]), None, "the key is not attached");
+    lessor.attach(&keys[1], 2).expect("a lease");
+    assert_eq!(after(&lessor, &keys[1]), None, "the key is attached to another lease");
+    assert_eq!(after(&lessor, &keys[4]), Some(Vec::new()));
 }
 
 #[test]
@@ -201,10 +205,10 @@ fn detach_touches_only_the_named_lease() {
 fn an_attached_key_shares_the_bytes_it_was_given() {
     let mut lessor = follower();
     lessor.grant(1, 10, START).unwrap();
-    let given = Bytes::from(b"some key".to_vec());
-    lessor.attach(&given, 1).unwrap();
-    let kept = lessor.time_to_live(1, START, true).unwrap().keys.remove(0);
-    assert_eq!(kept.as_ptr(), given.as_ptr());
+    let original_key = Bytes::from(b"some key".to_vec());
+    lessor.attach(&original_key, 1).unwrap();
+    let stored_key = lessor.time_to_live(1, START, true).unwrap().keys.remove(0);
+    assert_eq!(stored_key.as_ptr(), original_key.as_ptr());
 }
 
 #[test]
@@ -389,7 +393,11 @@ fn promotion_spreads_a_pile_of_leases_below_the_revoke_rate() {
         .map(Duration::from_millis)
         .map(|after| lessor.expired(START + after, usize::MAX))
         .map(|ids| ids.into_iter().collect::<BTreeSet<_>>().len());
-    assert_eq!(counts, [0, 750, 0, 750, 750, 750 + 750], "the last 750 and the first, once more");
+    assert_eq!(
+        counts,
+        [0, 750, 0, 750, 750, 750 + 750],
+        "the last pass also retries the first 750 leases"
+    );
 }
 
 #[test]
@@ -429,8 +437,8 @@ fn a_restart_restores_the_leases_but_not_their_age() {
 #[test]
 fn a_restored_ttl_below_the_minimum_is_raised() {
     let row = follower().grant(1, 2, START).unwrap().row;
-    let slower = Options { min_ttl: 8, checkpoints: None };
-    let lessor = Lessor::restore(slower, [(row.key, row.value.unwrap())]).unwrap();
+    let longer_min_ttl = Options { min_ttl: 8, checkpoints: None };
+    let lessor = Lessor::restore(longer_min_ttl, [(row.key, row.value.unwrap())]).unwrap();
     assert_eq!(lessor.time_to_live(1, START, false).unwrap().granted, 8);
 }
 
@@ -480,7 +488,11 @@ fn renewing_asks_first_to_clear_a_checkpoint() {
     let later = START + secs(300);
     assert!(lessor.renew(1, later).unwrap().clear_checkpoint);
     let remaining = lessor.time_to_live(1, later, false).unwrap().remaining;
-    assert_eq!(remaining, Some(600), "it does not run out while the checkpoint is cleared");
+    assert_eq!(
+        remaining,
+        Some(600),
+        "the lease does not expire while its checkpoint is being cleared"
+    );
     lessor.checkpoint(1, 0, true, later);
     assert!(!lessor.renew(1, later).unwrap().clear_checkpoint);
     assert_eq!(lessor.time_to_live(1, later, false).unwrap().remaining, Some(600));
@@ -496,9 +508,15 @@ fn a_clear_that_was_ahead_of_a_checkpoint_does_not_hide_it() {
     // The next checkpoint becomes due before the clearing checkpoint commits, so it comes later in the raft log.
     assert_eq!(lessor.due_checkpoints(due, 10), [Checkpoint { id: 1, remaining_ttl: 998 }]);
     lessor.checkpoint(1, 0, true, due);
-    assert!(lessor.renew(1, due).unwrap().clear_checkpoint, "998 is still to come");
+    assert!(
+        lessor.renew(1, due).unwrap().clear_checkpoint,
+        "the checkpoint of 998 s is still in flight"
+    );
     let later = due + CHECKPOINT_INTERVAL;
-    assert!(lessor.due_checkpoints(later, 10).is_empty(), "one at a time");
+    assert!(
+        lessor.due_checkpoints(later, 10).is_empty(),
+        "only one checkpoint is in flight at a time"
+    );
     lessor.checkpoint(1, 998, true, later);
     lessor.checkpoint(1, 0, true, later);
     assert!(!lessor.renew(1, later).unwrap().clear_checkpoint);
@@ -529,7 +547,10 @@ fn long_leases_come_up_for_a_checkpoint_every_five_minutes() {
     let due = START + CHECKPOINT_INTERVAL;
     assert!(lessor.due_checkpoints(due - Duration::from_nanos(1), 10).is_empty());
     assert_eq!(lessor.due_checkpoints(due, 10), [Checkpoint { id: 1, remaining_ttl: 700 }]);
-    assert!(lessor.due_checkpoints(due + secs(1), 10).is_empty(), "not before it was applied");
+    assert!(
+        lessor.due_checkpoints(due + secs(1), 10).is_empty(),
+        "no new checkpoint is due until the last one is applied"
+    );
     lessor.checkpoint(1, 700, true, due);
     let next = due + CHECKPOINT_INTERVAL;
     assert_eq!(lessor.due_checkpoints(next, 10), [Checkpoint { id: 1, remaining_ttl: 400 }]);
@@ -542,7 +563,7 @@ fn a_skipped_checkpoint_needs_no_clearing_and_comes_again_after_the_interval() {
     let due = START + CHECKPOINT_INTERVAL;
     lessor.skip_checkpoint(1, due);
     lessor.skip_checkpoint(2, due);
-    assert_eq!(lessor.due_checkpoints(due, 10).len(), 1, "none was due before");
+    assert_eq!(lessor.due_checkpoints(due, 10).len(), 1, "no checkpoint was due earlier");
     lessor.skip_checkpoint(1, due);
     assert!(!lessor.renew(1, due).unwrap().clear_checkpoint);
     let next = due + CHECKPOINT_INTERVAL;
@@ -592,7 +613,11 @@ fn leases_run_out_later_by_as_long_as_renewals_were_not_heard() {
     let mut lessor = with_leases(1, 10);
     lessor.set_expiry_delay(secs(3));
     assert_eq!(lessor.expired(START + secs(12), 9), []);
-    assert_eq!(lessor.renew(1, START + secs(12)).unwrap().ttl, 10, "it waited, and came in time");
+    assert_eq!(
+        lessor.renew(1, START + secs(12)).unwrap().ttl,
+        10,
+        "the delayed renewal still arrives in time"
+    );
     // The new expiry counts from when the renewal was received.
     lessor.set_expiry_delay(Duration::ZERO);
     assert_eq!(lessor.expired(START + secs(21), 9), []);
@@ -636,7 +661,6 @@ fn a_lease_as_long_as_the_interval_gets_no_checkpoint() {
 fn leases_are_counted_for_the_metrics() {
     let mut lessor = with_leases(3, 60);
     assert_eq!((lessor.lease_count(), lessor.listing().count()), (3, 3));
-    assert_eq!(lessor.granted_ttls().collect::<Vec<_>>(), [60; 3]);
     assert!(lessor.is_primary());
     lessor.demote();
     assert!(!lessor.is_primary());
@@ -646,15 +670,15 @@ fn leases_are_counted_for_the_metrics() {
 fn a_pause_is_given_back_only_to_living_leases_that_need_it() {
     let mut lessor = leader(OPTIONS);
     for (id, ttl) in [(1, 2), (2, 3), (3, 10), (4, 100)] {
-        lessor.grant(id, ttl, START).expect("a fresh id");
+        lessor.grant(id, ttl, START).expect("the lease id is unused");
     }
     assert_eq!(lessor.expired(START + secs(2), 9), [1]);
     lessor.record_running(START + secs(4));
     let now = START + secs(24);
-    lessor.grant(5, 10, now).expect("a fresh id");
+    lessor.grant(5, 10, now).expect("the lease id is unused");
     lessor.record_running(now);
-    let left = |id| lessor.time_to_live(id, now, false).and_then(|lease| lease.remaining);
-    assert_eq!([3, 4, 5].map(left), [Some(6), Some(76), Some(10)]);
+    let remaining = |id| lessor.time_to_live(id, now, false).and_then(|lease| lease.remaining);
+    assert_eq!([3, 4, 5].map(remaining), [Some(6), Some(76), Some(10)]);
     assert_eq!(lessor.expired(now, 9), [1, 2]);
 }
 
@@ -674,7 +698,7 @@ fn repeated_pauses_keep_only_a_lease_that_is_renewed() {
         for step in 0..=expires_after {
             let now = START + secs(step * pause);
             lessor.record_running(now);
-            lessor.renew(2, now).expect("it gets each pause back");
+            lessor.renew(2, now).expect("the lease is extended by each pause");
             assert_eq!(lessor.expired(now, 9) == [1], step == expires_after, "{pause} {step}");
         }
     }

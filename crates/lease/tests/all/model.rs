@@ -82,7 +82,7 @@ impl Model {
             return Err(Error::LeaseNotFound);
         }
         self.leases.iter_mut().for_each(|lease| lease.keys.retain(|other| other != key));
-        self.find(id).expect("found above").keys.push(key.clone());
+        self.find(id).expect("the lease was found above").keys.push(key.clone());
         Ok(())
     }
 
@@ -154,19 +154,19 @@ impl Pair {
         let now = self.model.now;
         match op {
             Op::Grant { id, ttl } => {
-                let got = self.lessor.grant(id, ttl, now);
-                if let Ok(granted) = &got {
+                let actual = self.lessor.grant(id, ttl, now);
+                if let Ok(granted) = &actual {
                     let row = granted.row.clone();
-                    self.rows.insert(row.key, row.value.expect("a grant writes"));
+                    self.rows.insert(row.key, row.value.expect("a grant writes a row"));
                 }
-                prop_assert_eq!(got.map(|granted| granted.ttl), self.model.grant(id, ttl));
+                prop_assert_eq!(actual.map(|granted| granted.ttl), self.model.grant(id, ttl));
             }
             Op::Revoke { id } => {
-                let got = self.lessor.revoke(id);
-                if let Ok(revoked) = &got {
+                let actual = self.lessor.revoke(id);
+                if let Ok(revoked) = &actual {
                     prop_assert!(self.rows.remove(&revoked.row.key).is_some());
                 }
-                prop_assert_eq!(got.map(|revoked| revoked.keys), self.model.revoke(id));
+                prop_assert_eq!(actual.map(|revoked| revoked.keys), self.model.revoke(id));
             }
             Op::Attach { key, id } => {
                 let key = name(key);
@@ -179,8 +179,8 @@ impl Pair {
                 }
             }
             Op::Renew { id } => {
-                let got = self.lessor.renew(id, now).map(|renewed| renewed.ttl);
-                prop_assert_eq!(got, self.model.renew(id));
+                let actual = self.lessor.renew(id, now).map(|renewed| renewed.ttl);
+                prop_assert_eq!(actual, self.model.renew(id));
             }
             Op::Expired { max } => {
                 prop_assert_eq!(self.lessor.expired(now, max), self.model.expired(max));
@@ -201,7 +201,8 @@ impl Pair {
     }
 
     fn restart(&mut self) {
-        self.lessor = Lessor::restore(OPTIONS, &self.rows).expect("rows it wrote");
+        self.lessor =
+            Lessor::restore(OPTIONS, &self.rows).expect("the lessor can restore its own rows");
         self.model.primary = false;
         for lease in &self.model.leases {
             for key in &lease.keys {
@@ -220,10 +221,12 @@ impl Pair {
         let attached: usize = model.leases.iter().map(|lease| lease.keys.len()).sum();
         prop_assert_eq!(lessor.attached_count(), attached);
         for lease in &model.leases {
-            let seen = lessor.time_to_live(lease.id, model.now, true).expect("the model has it");
-            let left = lease.expiry.saturating_sub(model.now).as_secs() as i64;
+            let seen = lessor
+                .time_to_live(lease.id, model.now, true)
+                .expect("a lease in the model exists in the lessor");
+            let remaining = lease.expiry.saturating_sub(model.now).as_secs() as i64;
             prop_assert_eq!(seen.granted, lease.ttl);
-            prop_assert_eq!(seen.remaining, model.primary.then_some(left));
+            prop_assert_eq!(seen.remaining, model.primary.then_some(remaining));
             let mut keys = lease.keys.clone();
             keys.sort();
             prop_assert_eq!(seen.keys, keys);

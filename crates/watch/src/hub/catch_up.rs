@@ -96,8 +96,8 @@ impl CatchUp {
         if let Some(spill_buffer) = self.hub.shared.spill_buffer.get() {
             spill_buffer.spill_excess();
         }
-        let begun = self.hub.lock().begin_round(budget);
-        let Some(mut round) = begun else { return Ok(RoundOutcome::default()) };
+        let started_round = self.hub.lock().begin_round(budget);
+        let Some(mut round) = started_round else { return Ok(RoundOutcome::default()) };
         let is_urgent = round.is_urgent;
         let read = round.read(history, budget);
         // Read the compact revision after the scan. If a compaction removed any record in the scanned range, this
@@ -111,8 +111,9 @@ impl CatchUp {
         }
         inner.raise_compact_revision(compact_revision, &mut wakes);
         inner.finish_round(round, history, &mut wakes)?;
-        let more = (!inner.ready.is_empty() || self.hub.needs_spill()) && !self.hub.is_paused();
-        Ok(RoundOutcome { worked: true, is_urgent, more, wakes })
+        let has_more_work =
+            (!inner.ready.is_empty() || self.hub.needs_spill()) && !self.hub.is_paused();
+        Ok(RoundOutcome { worked: true, is_urgent, more: has_more_work, wakes })
     }
 
     /// Blocks until there is something to do. Returns false if the hub is paused or closed.
@@ -164,7 +165,7 @@ struct ActiveRound {
 struct RoundWatcher {
     id: Id,
     cursor: Cursor,
-    wants: WatchOptions,
+    options: WatchOptions,
     stream_index: usize,
     /// The revision of the last record that the watcher accepted.
     current_revision: i64,
@@ -172,7 +173,7 @@ struct RoundWatcher {
     /// in this round.
     stopped_at: Option<i64>,
     /// The watcher's events, as indexes into `records`.
-    taken: Vec<usize>,
+    record_indexes: Vec<usize>,
     responses: Vec<Vec<Bytes>>,
 }
 
@@ -182,9 +183,9 @@ impl Inner {
         let (first, from) = self.ready.front()?;
         let revision_span = i64::try_from(budget.records).unwrap_or(i64::MAX);
         let until = from.saturating_add(revision_span.max(1));
-        let near = self.ready.within(from..until).filter(|id| *id != first);
+        let nearby = self.ready.within(from..until).filter(|id| *id != first);
         let ids: Vec<Id> =
-            std::iter::once(first).chain(near).take(budget.watchers.max(1)).collect();
+            std::iter::once(first).chain(nearby).take(budget.watchers.max(1)).collect();
         let mut capacities = Vec::new();
         let mut index_of = FxHashMap::default();
         let mut round = ActiveRound {
@@ -198,7 +199,9 @@ impl Inner {
         };
         for id in ids {
             let watcher = self.watchers.get_mut(id).expect("a ready watcher exists");
-            let State::Ready(cursor) = watcher.state else { unreachable!("it stands in line") };
+            let State::Ready(cursor) = watcher.state else {
+                unreachable!("a watcher in the ready queue is in the ready state")
+            };
             debug_assert!(
                 cursor.next <= self.current,
                 "{cursor:?} is ahead of revision {}",
@@ -209,8 +212,8 @@ impl Inner {
             let stream_index = *index_of.entry(watcher.stream).or_insert_with(|| {
                 capacities.push(watcher.outbox.capacity().max(1));
                 let stream = self.streams.get(watcher.stream);
-                let is_alone = stream.is_some_and(|stream| stream.watchers.len() == 1);
-                round.is_urgent &= is_alone && watcher.outbox.is_urgent();
+                let is_only_watcher = stream.is_some_and(|stream| stream.watchers.len() == 1);
+                round.is_urgent &= is_only_watcher && watcher.outbox.is_urgent();
                 capacities.len() - 1
             });
             round.index.insert(&watcher.span, round.watchers.len());
@@ -238,12 +241,13 @@ impl Inner {
         history: &dyn EventStore,
         wakes: &mut WakeList,
     ) -> Result<(), RecordsError> {
-        let new_records = self.new_records.take().expect("a round notes new records");
+        let new_records =
+            self.new_records.take().expect("new records are collected while a round runs");
         debug_assert!(
             new_records.records.first().is_none_or(|(first, _)| first.main > round.current),
             "the new records overlap those that the round has read"
         );
-        let mut behind = Vec::new();
+        let mut lagging = Vec::new();
         let mut caught_up = vec![None; round.watchers.len()];
         for (position, watcher) in round.watchers.iter_mut().enumerate() {
             // The client or a compaction canceled the watcher during the round.
@@ -256,7 +260,7 @@ impl Inner {
                 "the round read past revision {}",
                 round.current
             );
-            let records = watcher.taken.iter().map(|position| &round.records[*position]);
+            let records = watcher.record_indexes.iter().map(|position| &round.records[*position]);
             let due = records.take_while(|(revision, _)| revision.main < next);
             let keys = due.map(|(_, record)| event::record_key(&record.bytes));
             if let Some(reason) =
@@ -265,29 +269,33 @@ impl Inner {
                 self.cancel_denied(watcher.id, &reason, wakes);
                 continue;
             }
-            let served = !watcher.responses.is_empty();
+            let has_responses = !watcher.responses.is_empty();
             self.deliver(watcher, round.current, wakes);
             if next > round.current {
                 caught_up[position] = Some(watcher.id);
             } else {
                 let starved =
-                    !served && (watcher.stopped_at.is_some() || next == watcher.cursor.next);
-                let turn = if starved { watcher.cursor.ticket } else { self.ready.next_ticket() };
-                behind.push((watcher.id, Cursor { next, ticket: turn }));
+                    !has_responses && (watcher.stopped_at.is_some() || next == watcher.cursor.next);
+                let ticket = if starved { watcher.cursor.ticket } else { self.ready.next_ticket() };
+                lagging.push((watcher.id, Cursor { next, ticket }));
             }
         }
         self.deliver_new_records(&new_records, &round.index, &mut caught_up, history, wakes)?;
         for id in caught_up.into_iter().flatten() {
             match new_records.dropped_from {
-                Some(next) => behind.push((id, Cursor { next, ticket: self.ready.next_ticket() })),
+                Some(next) => lagging.push((id, Cursor { next, ticket: self.ready.next_ticket() })),
                 None => {
                     self.enter_synced(id);
-                    let stream = self.watchers.get(id).expect("it was just synced").stream;
+                    let stream = self
+                        .watchers
+                        .get(id)
+                        .expect("the watcher that was just synced exists")
+                        .stream;
                     self.resume_progress(stream, id, wakes);
                 }
             }
         }
-        for (id, cursor) in behind {
+        for (id, cursor) in lagging {
             self.enqueue_unsynced(id, cursor);
         }
         Ok(())
@@ -295,9 +303,9 @@ impl Inner {
 
     /// Queues the responses of a watcher, even if its stream has become full during the round. Otherwise, synced
     /// watchers of the same stream could starve this watcher.
-    fn deliver(&mut self, served: &mut RoundWatcher, revision: i64, wakes: &mut WakeList) {
-        let watcher = self.watchers.get_mut(served.id).expect("a reading watcher exists");
-        for events in served.responses.drain(..) {
+    fn deliver(&mut self, round_watcher: &mut RoundWatcher, revision: i64, wakes: &mut WakeList) {
+        let watcher = self.watchers.get_mut(round_watcher.id).expect("a reading watcher exists");
+        for events in round_watcher.responses.drain(..) {
             let item = Item::Events {
                 watch_id: watcher.watch_id,
                 revision,
@@ -327,22 +335,28 @@ impl Inner {
                     caught_up[position].into_iter().for_each(&mut *visit)
                 });
             });
-            let mut leave = |id| {
+            let mut forget = |id| {
                 caught_up
                     .iter_mut()
                     .filter(|position| **position == Some(id))
                     .for_each(|position| *position = None);
             };
             for (id, reason) in self.recipients.take_denied(&events, &self.watchers) {
-                leave(id);
+                forget(id);
                 self.cancel_denied(id, &reason, wakes);
             }
-            let mut slow = Vec::new();
-            self.recipients.deliver(&mut events, &mut self.watchers, history, &mut slow, wakes)?;
-            for id in slow {
-                leave(id);
-                let turn = self.ready.next_ticket();
-                self.enqueue_unsynced(id, Cursor { next: revision[0].0.main, ticket: turn });
+            let mut slow_watchers = Vec::new();
+            self.recipients.deliver(
+                &mut events,
+                &mut self.watchers,
+                history,
+                &mut slow_watchers,
+                wakes,
+            )?;
+            for id in slow_watchers {
+                forget(id);
+                let ticket = self.ready.next_ticket();
+                self.enqueue_unsynced(id, Cursor { next: revision[0].0.main, ticket });
             }
         }
         Ok(())
@@ -373,30 +387,34 @@ impl ActiveRound {
     /// If all watchers reached so far are stopped, the scan skips ahead to the next watcher. Otherwise every round
     /// would read the whole gap, and the first watcher would slow down the more it lagged.
     fn scan(&mut self, history: &dyn EventStore, budget: &Budget) -> Result<(), RecordsError> {
-        let mut seen = 0;
+        let mut records_read = 0;
         let mut bytes = 0;
-        let mut main = 0;
-        let mut reached = 0;
+        let mut main_revision = 0;
+        let mut watchers_reached = 0;
         let mut active = 0;
         let end = self.current + 1;
         while active == 0
-            && let Some(from) = self.start_of(reached).filter(|from| *from < end)
+            && let Some(from) = self.start_of(watchers_reached).filter(|from| *from < end)
         {
-            reached += 1;
+            watchers_reached += 1;
             active = 1;
             history.scan(from, end, &mut |revision, record| {
-                if revision.main != main {
-                    if seen > 0 && (seen >= budget.records || bytes >= budget.bytes) {
+                if revision.main != main_revision {
+                    if records_read > 0 && (records_read >= budget.records || bytes >= budget.bytes)
+                    {
                         self.until = revision.main;
                         return ControlFlow::Break(());
                     }
-                    main = revision.main;
-                    while self.start_of(reached).is_some_and(|start| start <= main) {
-                        reached += 1;
+                    main_revision = revision.main;
+                    while self
+                        .start_of(watchers_reached)
+                        .is_some_and(|start| start <= main_revision)
+                    {
+                        watchers_reached += 1;
                         active += 1;
                     }
                 }
-                seen += 1;
+                records_read += 1;
                 if self.distribute(revision, &record, &mut active) {
                     bytes += record.bytes.len();
                     self.records.push((revision, record));
@@ -419,29 +437,29 @@ impl ActiveRound {
             return false;
         }
         let Self { index, watchers, capacities, records, .. } = self;
-        let mut wanted = false;
+        let mut is_matched = false;
         index.visit(event::record_key(&record.bytes), &mut |position: usize| {
             let watcher = &mut watchers[position];
             if watcher.accepts(revision.main, record, &mut capacities[watcher.stream_index], active)
             {
-                watcher.taken.push(records.len());
-                wanted = true;
+                watcher.record_indexes.push(records.len());
+                is_matched = true;
             }
         });
-        wanted
+        is_matched
     }
 }
 
 impl RoundWatcher {
-    const fn new(id: Id, cursor: Cursor, wants: WatchOptions, stream_index: usize) -> Self {
+    const fn new(id: Id, cursor: Cursor, options: WatchOptions, stream_index: usize) -> Self {
         Self {
             id,
             cursor,
-            wants,
+            options,
             stream_index,
             current_revision: 0,
             stopped_at: None,
-            taken: Vec::new(),
+            record_indexes: Vec::new(),
             responses: Vec::new(),
         }
     }
@@ -455,8 +473,8 @@ impl RoundWatcher {
         capacity: &mut usize,
         active: &mut usize,
     ) -> bool {
-        let is_wanted = main >= self.cursor.next && self.wants.accepts(record.tombstone);
-        if self.stopped_at.is_some() || !is_wanted {
+        let is_match = main >= self.cursor.next && self.options.accepts(record.tombstone);
+        if self.stopped_at.is_some() || !is_match {
             return false;
         }
         if main != self.current_revision && *capacity == 0 {
@@ -467,7 +485,7 @@ impl RoundWatcher {
         self.current_revision = main;
         // Assume that the previous value is as large as the new one. Underestimating would collect records that do not
         // fit and must be read again.
-        let values = 1 + usize::from(self.wants.prev_kv);
+        let values = 1 + usize::from(self.options.prev_kv);
         *capacity = capacity.saturating_sub(EVENT_BYTES + values * record.bytes.len());
         true
     }
@@ -489,14 +507,14 @@ impl RoundWatcher {
     ) -> Result<(), RecordsError> {
         let mut revisions = 0;
         let mut last = 0;
-        for &position in &self.taken {
+        for &position in &self.record_indexes {
             let event = &mut events[position];
             debug_assert!(
                 event.revision.main >= last.max(self.cursor.next),
                 "revision {} is out of order",
                 event.revision.main
             );
-            let reads_previous = self.wants.prev_kv && event.lacks_previous();
+            let reads_previous = self.options.prev_kv && event.lacks_previous();
             if event.revision.main != last {
                 if *capacity == 0 || reads_previous && *prev_kv_budget == 0 {
                     self.stopped_at = Some(event.revision.main);
@@ -508,8 +526,9 @@ impl RoundWatcher {
                 revisions += 1;
                 last = event.revision.main;
             }
-            let response = self.responses.last_mut().expect("begun with its first revision");
-            let event = event.encoded(self.wants.prev_kv, history)?;
+            let response =
+                self.responses.last_mut().expect("a response was started at the first revision");
+            let event = event.encoded(self.options.prev_kv, history)?;
             *capacity = capacity.saturating_sub(EVENT_BYTES + event.len());
             if reads_previous {
                 *prev_kv_budget = prev_kv_budget.saturating_sub(event.len());

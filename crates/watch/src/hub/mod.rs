@@ -66,9 +66,9 @@ pub(super) struct Shared {
 /// Wakes the catch-up thread.
 #[derive(Debug, Default)]
 struct Signal {
-    work: bool,
+    has_work: bool,
     /// Set while the hub is paused, and after it is closed.
-    stops: bool,
+    is_stopped: bool,
 }
 
 /// Everything behind the hub's lock.
@@ -203,12 +203,12 @@ impl Hub {
             let previous = records
                 .iter()
                 .map(|(revision, record)| (record_key(&record.bytes), revision.main - 1));
-            let wanted = previous.filter(|(key, _)| self.wants_previous(key));
-            history.prefetch(&wanted.take(PREFETCHED_MAX).collect::<Vec<_>>());
+            let needed = previous.filter(|(key, _)| self.wants_previous(key));
+            history.prefetch(&needed.take(PREFETCHED_MAX).collect::<Vec<_>>());
         }
         let mut wakes = WakeList::default();
         let mut inner = self.lock();
-        let mut slow = false;
+        let mut has_slow_watchers = false;
         for revision in records.chunk_by(|a, b| a.0.main == b.0.main) {
             let mut events: Vec<Event<'_>> =
                 revision.iter().map(|(revision, record)| Event::new(*revision, record)).collect();
@@ -222,9 +222,9 @@ impl Hub {
                     inner.gather(&events);
                 }
             }
-            slow |= inner.publish(revision, &mut events, history, &mut wakes)?;
+            has_slow_watchers |= inner.publish(revision, &mut events, history, &mut wakes)?;
         }
-        if slow || self.needs_spill() {
+        if has_slow_watchers || self.needs_spill() {
             self.signal_if_ready(&inner);
         }
         Ok(wakes)
@@ -258,7 +258,8 @@ impl Hub {
         let inner = &mut *locked;
         let active = inner.watchers.iter().filter(|(_, watcher)| watcher.state != State::Compacted);
         for id in active.map(|(id, _)| id).collect::<Vec<_>>() {
-            let watcher = inner.watchers.get_mut(id).expect("it was just listed");
+            let watcher =
+                inner.watchers.get_mut(id).expect("the id was just read from the watcher table");
             let stream = inner.streams.get_mut(watcher.stream).expect("a watcher has a stream");
             let (key, range_end) = watcher.span.as_requested();
             match access(&stream.user, key, range_end) {
@@ -326,7 +327,7 @@ impl Hub {
     /// Wakes the catch-up thread if it has something to do.
     pub(super) fn signal_if_ready(&self, inner: &Inner) {
         if !inner.ready.is_empty() || self.needs_spill() {
-            self.shared.signal.lock().work = true;
+            self.shared.signal.lock().has_work = true;
             self.shared.signaled.notify_one();
         }
     }
@@ -334,11 +335,11 @@ impl Hub {
     /// Blocks until the catch-up has something to do. Returns false if the hub is paused or closed.
     pub(super) fn wait_for_work(&self) -> bool {
         let mut signal = self.shared.signal.lock();
-        while !signal.work && !signal.stops {
+        while !signal.has_work && !signal.is_stopped {
             self.shared.signaled.wait(&mut signal);
         }
-        signal.work = false;
-        !signal.stops
+        signal.has_work = false;
+        !signal.is_stopped
     }
 }
 
@@ -366,20 +367,20 @@ impl Inner {
         for (id, reason) in self.recipients.take_denied(events, &self.watchers) {
             self.cancel_denied(id, &reason, wakes);
         }
-        let mut slow = Vec::new();
-        self.recipients.deliver(events, &mut self.watchers, history, &mut slow, wakes)?;
-        for id in &slow {
+        let mut slow_watchers = Vec::new();
+        self.recipients.deliver(events, &mut self.watchers, history, &mut slow_watchers, wakes)?;
+        for id in &slow_watchers {
             self.leave_synced(*id);
-            let turn = self.ready.next_ticket();
-            self.enqueue_unsynced(*id, Cursor { next: *main, ticket: turn });
+            let ticket = self.ready.next_ticket();
+            self.enqueue_unsynced(*id, Cursor { next: *main, ticket });
         }
         self.current = *main;
         // A catch-up round may have seen a compaction before this revision was notified.
         if *main < self.compacted {
-            slow.iter().for_each(|id| self.cancel_compacted(*id, wakes));
+            slow_watchers.iter().for_each(|id| self.cancel_compacted(*id, wakes));
         }
         self.wake_revision_waiters(wakes);
-        Ok(!slow.is_empty())
+        Ok(!slow_watchers.is_empty())
     }
 
     fn wake_revision_waiters(&mut self, wakes: &mut WakeList) {
@@ -404,9 +405,10 @@ impl Inner {
     fn leave_synced(&mut self, id: Id) {
         let watcher = self.watchers.get(id).expect("a synced watcher exists");
         debug_assert_eq!(watcher.state, State::Synced, "only synced watchers are in the index");
-        let place = watcher.index_position;
-        if let Some(moved) = self.synced.remove(&watcher.span, place) {
-            self.watchers.get_mut(moved).expect("a synced watcher exists").index_position = place;
+        let position = watcher.index_position;
+        if let Some(moved) = self.synced.remove(&watcher.span, position) {
+            self.watchers.get_mut(moved).expect("a synced watcher exists").index_position =
+                position;
         }
     }
 
@@ -537,10 +539,15 @@ impl Inner {
             return;
         }
         self.compacted = revision;
-        let below = |watcher: &Watcher| watcher.state.cursor().is_some_and(|at| at.next < revision);
-        let late: Vec<Id> =
-            self.watchers.iter().filter(|(_, watcher)| below(watcher)).map(|(id, _)| id).collect();
-        for id in late {
+        let is_compacted =
+            |watcher: &Watcher| watcher.state.cursor().is_some_and(|at| at.next < revision);
+        let compacted_ids: Vec<Id> = self
+            .watchers
+            .iter()
+            .filter(|(_, watcher)| is_compacted(watcher))
+            .map(|(id, _)| id)
+            .collect();
+        for id in compacted_ids {
             self.cancel_compacted(id, wakes);
         }
     }

@@ -14,12 +14,12 @@ use crate::watcher::{Cursor, State};
 impl Hub {
     /// Stops the catch-up thread after its current round. Streams stay open, and keep their watchers.
     pub fn pause(&self) {
-        self.shared.signal.lock().stops = true;
+        self.shared.signal.lock().is_stopped = true;
         self.shared.signaled.notify_all();
     }
 
     pub(super) fn is_paused(&self) -> bool {
-        self.shared.signal.lock().stops
+        self.shared.signal.lock().is_stopped
     }
 
     /// Continues with a store at revision `current`, whose compact revision is `compacted`. Watchers catch up from that
@@ -37,7 +37,7 @@ impl Hub {
         }
         inner.skip_to(current, &mut wakes);
         inner.raise_compact_revision(compacted, &mut wakes);
-        self.shared.signal.lock().stops = false;
+        self.shared.signal.lock().is_stopped = false;
         self.signal_if_ready(&inner);
         drop(inner);
         wakes.wake_all();
@@ -50,12 +50,12 @@ impl Inner {
     fn skip_to(&mut self, current: i64, wakes: &mut WakeList) {
         let first_missed = self.current + 1;
         let synced = self.watchers.iter().filter(|(_, watcher)| watcher.state == State::Synced);
-        let behind: Vec<(Id, i64)> = synced
+        let lagging: Vec<(Id, i64)> = synced
             .map(|(id, watcher)| (id, first_missed.max(watcher.start).max(watcher.seen + 1)))
             .filter(|(_, next)| *next <= current)
             .collect();
         self.current = current;
-        for (id, next) in behind {
+        for (id, next) in lagging {
             self.leave_synced(id);
             let ticket = self.ready.next_ticket();
             self.enqueue_unsynced(id, Cursor { next, ticket });

@@ -189,7 +189,7 @@ impl Stream {
     /// stream has no watchers, or if a watcher is compacted or is waiting for a future revision.
     pub fn progress(&self) {
         let mut wakes = WakeList::default();
-        self.hub.lock().answer_progress(self.id, &mut wakes);
+        self.hub.lock().respond_to_progress(self.id, &mut wakes);
         wakes.wake_all();
     }
 
@@ -275,7 +275,7 @@ impl Stream {
     ) -> Poll<bool> {
         let mut last = None;
         let polled = self.poll_with_spill(cx, header, max_bytes, out, &mut last);
-        assert!(last.is_none(), "a stream with a shelf would lose events here");
+        assert!(last.is_none(), "a stream with a spill buffer must use poll_with_spill");
         polled
     }
 
@@ -307,11 +307,13 @@ impl Stream {
             let inner = self.hub.lock();
             let stream = inner.streams.get(self.id).expect("an open stream is in the hub");
             let watchers = || stream.watchers.values().filter_map(|id| inner.watchers.get(*id));
-            if watchers().any(|it| !it.options.progress || it.state.cursor().is_some()) {
+            if watchers()
+                .any(|watcher| !watcher.options.progress || watcher.state.cursor().is_some())
+            {
                 return false;
             }
             // Skip watchers with a future start revision, because they resume at that revision.
-            for watcher in watchers().filter(|it| it.is_up_to_date(inner.current)) {
+            for watcher in watchers().filter(|watcher| watcher.is_up_to_date(inner.current)) {
                 let item = Item::Progress { watch_id: watcher.watch_id, revision: inner.current };
                 self.outbox.push(item, &mut wakes);
             }
@@ -370,12 +372,12 @@ impl Watcher {
 
 impl Inner {
     fn watchers_of(&self, stream: Id) -> impl Iterator<Item = &Watcher> {
-        let ids = self.streams.get(stream).into_iter().flat_map(|own| own.watchers.values());
+        let ids = self.streams.get(stream).into_iter().flat_map(|state| state.watchers.values());
         ids.filter_map(|id| self.watchers.get(*id))
     }
 
     /// Queues the response to a progress request, or records the watcher that it must wait for.
-    fn answer_progress(&mut self, stream: Id, wakes: &mut WakeList) {
+    fn respond_to_progress(&mut self, stream: Id, wakes: &mut WakeList) {
         let Self { streams, watchers, current, .. } = self;
         let stream = streams.get_mut(stream).expect("an open stream is in the hub");
         let is_synced = |id: &Id| watchers.get(*id).is_some_and(|w| w.is_up_to_date(*current));
@@ -397,8 +399,8 @@ impl Inner {
     /// Called when `watcher` has caught up or has been canceled. Retries any progress request that was waiting for this
     /// watcher.
     pub(super) fn resume_progress(&mut self, stream: Id, watcher: Id, wakes: &mut WakeList) {
-        if self.streams.get(stream).is_some_and(|own| own.progress_waits_for == Some(watcher)) {
-            self.answer_progress(stream, wakes);
+        if self.streams.get(stream).is_some_and(|state| state.progress_waits_for == Some(watcher)) {
+            self.respond_to_progress(stream, wakes);
         }
     }
 
@@ -449,8 +451,8 @@ impl Inner {
                 None => self.cancel_compacted(id, wakes),
             }
         } else {
-            let turn = self.ready.next_ticket();
-            self.enqueue_unsynced(id, Cursor { next: start, ticket: turn });
+            let ticket = self.ready.next_ticket();
+            self.enqueue_unsynced(id, Cursor { next: start, ticket });
         }
     }
 }
@@ -459,8 +461,8 @@ impl super::StreamState {
     /// Claims the requested watch id. If `requested` is 0, claims the next automatic id that is not in use.
     fn claim_id(&mut self, requested: i64) -> Result<i64, WatchCreateError> {
         if requested != 0 {
-            let taken = self.watchers.contains_key(&requested);
-            return if taken { Err(WatchCreateError::DuplicateId) } else { Ok(requested) };
+            let is_in_use = self.watchers.contains_key(&requested);
+            return if is_in_use { Err(WatchCreateError::DuplicateId) } else { Ok(requested) };
         }
         while self.watchers.contains_key(&self.next_watch_id) {
             self.next_watch_id += 1;

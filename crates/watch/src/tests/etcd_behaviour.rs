@@ -47,16 +47,16 @@ fn watch_id_0_takes_the_lowest_unused_id_and_never_one_again() {
     assert_eq!([create(0), create(0), create(0)], [Ok(0), Ok(2), Ok(3)]);
     assert!(stream.cancel(2));
     assert_eq!([create(0), create(-7), create(2), create(0)], [Ok(4), Ok(-7), Ok(2), Ok(5)]);
-    assert_eq!(server.open().create(&with_id(0)), Ok(0), "ids belong to their stream");
+    assert_eq!(server.open().create(&with_id(0)), Ok(0), "watch ids are per stream");
 }
 
 #[test]
 fn a_refused_creation_gets_one_answer_and_the_stream_lives_on() {
     let server = Server::new();
     let stream = server.open();
-    let same = WatchCreateRequest { watch_id: 5, ..watch_key("a") };
-    assert_eq!(stream.create(&same), Ok(5));
-    assert_eq!(stream.create(&same), Err(WatchCreateError::DuplicateId));
+    let duplicate = WatchCreateRequest { watch_id: 5, ..watch_key("a") };
+    assert_eq!(stream.create(&duplicate), Ok(5));
+    assert_eq!(stream.create(&duplicate), Err(WatchCreateError::DuplicateId));
     assert_eq!(stream.create(&watch_range("b", "b")), Err(WatchCreateError::EmptyRange));
     assert_eq!(stream.create(&watch_range("b", "a")), Err(WatchCreateError::EmptyRange));
     assert_eq!(stream.create(&from(-1, watch_key("a"))), Err(WatchCreateError::Compacted));
@@ -81,11 +81,12 @@ fn an_empty_key_is_the_key_of_one_zero_byte_and_a_zero_end_is_open() {
     let server = Server::new();
     let check = |key: &str, end: &str, expected: &[&str]| {
         let stream = server.open();
-        stream.create(&watch_range(key, end)).expect("created");
+        stream.create(&watch_range(key, end)).expect("the watcher is created");
         let records = server.past.commit(&ops("\0=0 a=1 b=2 c=3"));
-        server.hub.notify(&records, &*server.past).expect("readable").wake_all();
-        let seen = drain(&stream).pop().expect("an answer").events;
-        let keys: Vec<_> = seen.iter().map(|event| event.kv.clone().expect("kv").key).collect();
+        server.hub.notify(&records, &*server.past).expect("the store is readable").wake_all();
+        let seen = drain(&stream).pop().expect("a response").events;
+        let keys: Vec<_> =
+            seen.iter().map(|event| event.kv.clone().expect("the event has a kv").key).collect();
         assert_eq!(keys, expected, "{key:?} to {end:?}");
     };
     check("", "", &["\0"]);
@@ -102,7 +103,7 @@ fn without_a_start_revision_a_watch_begins_now() {
     let mut server = Server::new();
     server.put("a", "old");
     let stream = server.open();
-    stream.create(&watch_key("a")).expect("created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
     server.catch_up();
     server.put("b", "other");
     server.put("a", "new");
@@ -115,7 +116,7 @@ fn a_watch_of_the_future_is_silent_until_its_revision() {
     let mut server = Server::new();
     let stream = server.open();
     let request = WatchCreateRequest { progress_notify: true, ..watch_key("a") };
-    stream.create(&from(4, request)).expect("created");
+    stream.create(&from(4, request)).expect("the watcher is created");
     for value in ["2", "3"] {
         server.put("a", value);
         stream.progress();
@@ -133,7 +134,7 @@ fn the_next_revision_is_the_future_until_any_key_makes_it() {
     let server = Server::new();
     let stream = server.open();
     let request = WatchCreateRequest { progress_notify: true, ..watch_key("a") };
-    stream.create(&from(2, request)).expect("created");
+    stream.create(&from(2, request)).expect("the watcher is created");
     stream.progress();
     stream.progress_tick();
     assert_eq!(lines(&stream), ["0@1 created"]);
@@ -178,7 +179,7 @@ fn a_watch_from_exactly_the_compacted_revision_works() {
     }
     server.compact(3);
     let stream = server.open();
-    stream.create(&from(3, watch_key("a"))).expect("created");
+    stream.create(&from(3, watch_key("a"))).expect("the watcher is created");
     server.catch_up();
     assert_eq!(lines(&stream), ["0@4 created", "0@4 +a=3:3 +a=4:4"]);
 }
@@ -188,16 +189,16 @@ fn a_watch_from_exactly_the_compacted_revision_works() {
 fn a_delete_at_the_very_revision_of_the_compaction_is_delivered() {
     let mut server = Server::new();
     server.put("a", "2");
-    let late = server.open();
-    late.create(&from(3, watch_key("a"))).expect("created");
+    let late_stream = server.open();
+    late_stream.create(&from(3, watch_key("a"))).expect("the watcher is created");
     let slow = server.open_with(1);
-    slow.create(&watch_key("a")).expect("created");
+    slow.create(&watch_key("a")).expect("the watcher is created");
     let deleted = server.delete("a");
     server.compact(deleted);
     let new = server.open();
-    new.create(&from(deleted, watch_range("a", "b"))).expect("created");
+    new.create(&from(deleted, watch_range("a", "b"))).expect("the watcher is created");
     server.catch_up();
-    assert_eq!(lines(&late), ["0@2 created", "0@3 -a:3"]);
+    assert_eq!(lines(&late_stream), ["0@2 created", "0@3 -a:3"]);
     assert_eq!(lines(&slow), ["0@2 created"]);
     server.catch_up();
     assert_eq!(lines(&slow), ["0@3 -a:3"]);
@@ -208,7 +209,7 @@ fn a_delete_at_the_very_revision_of_the_compaction_is_delivered() {
 fn cancel_is_answered_without_a_reason_and_an_unknown_id_not_at_all() {
     let server = Server::new();
     let stream = server.open();
-    stream.create(&watch_key("a")).expect("created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
     server.put("a", "1");
     assert!(!stream.cancel(1));
     assert!(stream.cancel(0));
@@ -222,21 +223,24 @@ fn prev_kv_is_the_value_one_revision_earlier_and_absent_on_create() {
     let mut server = Server::new();
     let live = server.open();
     let request = WatchCreateRequest { prev_kv: true, ..watch_range("a", "b") };
-    live.create(&request).expect("created");
+    live.create(&request).expect("the watcher is created");
     server.put("a", "2");
     server.put("a", "3");
     server.write(&ops("a=4 a"));
     server.put("a", "5");
     server.write(&ops("a a=6"));
-    let late = server.open();
-    late.create(&from(2, request)).expect("created");
+    let late_stream = server.open();
+    late_stream.create(&from(2, request)).expect("the watcher is created");
     server.catch_up();
     let events = ["+a=2:2", "+a=3:3<2", "+a=4:4<3 -a:4<3", "+a=5:5", "-a:6<5 +a=6:6"];
     let live_lines: Vec<String> = lines(&live).split_off(1);
     let expected: Vec<String> =
         events.iter().zip(2..).map(|(text, revision)| format!("0@{revision} {text}")).collect();
     assert_eq!(live_lines, expected);
-    assert_eq!(lines(&late), ["0@6 created".to_owned(), format!("0@6 {}", events.join(" "))]);
+    assert_eq!(
+        lines(&late_stream),
+        ["0@6 created".to_owned(), format!("0@6 {}", events.join(" "))]
+    );
 }
 
 #[test]
@@ -248,7 +252,7 @@ fn prev_kv_is_silently_absent_when_compacted() {
     let stream = server.open();
     stream
         .create(&WatchCreateRequest { prev_kv: true, ..from(3, watch_key("a")) })
-        .expect("created");
+        .expect("the watcher is created");
     server.catch_up();
     assert_eq!(lines(&stream), ["0@3 created", "0@3 +a=3:3"]);
 }
@@ -258,7 +262,7 @@ fn the_events_of_one_revision_come_in_one_answer_in_the_order_of_execution() {
     let server = Server::new();
     let stream = server.open();
     for request in [watch_range("a", "c"), watch_key("b"), watch_range("b", "z")] {
-        stream.create(&request).expect("created");
+        stream.create(&request).expect("the watcher is created");
     }
     drain(&stream);
     server.write(&ops("b=1 c=2 a=3 x=4 b"));
@@ -278,11 +282,11 @@ fn the_events_of_one_revision_come_in_one_answer_in_the_order_of_execution() {
 fn a_batch_of_revisions_gives_one_live_answer_each() {
     let server = Server::new();
     let stream = server.open();
-    stream.create(&watch_key("a")).expect("created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
     let mut batch = server.past.commit(&ops("a=2"));
     batch.extend(server.past.commit(&ops("a=3 b=3")));
     batch.extend(server.past.commit(&ops("a")));
-    server.hub.notify(&batch, &*server.past).expect("readable").wake_all();
+    server.hub.notify(&batch, &*server.past).expect("the store is readable").wake_all();
     assert_eq!(lines(&stream), ["0@1 created", "0@2 +a=2:2", "0@3 +a=3:3", "0@4 -a:4"]);
 }
 
@@ -293,12 +297,14 @@ fn catching_up_gives_a_thousand_revisions_an_answer_at_the_current_revision() {
         server.write(&ops(&format!("a={value} b={value}")));
     }
     let stream = server.open();
-    stream.create(&from(2, watch_range("a", "c"))).expect("created");
+    stream.create(&from(2, watch_range("a", "c"))).expect("the watcher is created");
     server.catch_up();
     let responses = drain(&stream);
     let sizes: Vec<usize> = responses.iter().map(|response| response.events.len()).collect();
     assert_eq!(sizes, [0, 2000, 1000]);
-    let revisions = responses.iter().map(|response| response.header.expect("header").revision);
+    let revisions = responses
+        .iter()
+        .map(|response| response.header.expect("the response has a header").revision);
     assert!(revisions.eq([1501, 1501, 1501]));
 }
 
@@ -308,19 +314,19 @@ fn filters_hide_their_kind_of_event_and_an_unknown_one_nothing() {
     let check = |server: &mut Server, filters: &[i32], expected: &[&str]| {
         let request = WatchCreateRequest { filters: filters.to_vec(), ..watch_key("a") };
         let live = server.open();
-        let late = server.open();
-        live.create(&request).expect("created");
+        let late_stream = server.open();
+        live.create(&request).expect("the watcher is created");
         let first = server.put("a", "x");
         let second = server.write(&ops("a=y a"));
-        late.create(&from(first, request)).expect("created");
+        late_stream.create(&from(first, request)).expect("the watcher is created");
         server.catch_up();
-        for stream in [live, late] {
+        for stream in [live, late_stream] {
             let events = drain(&stream).into_iter().flat_map(|response| response.events);
             let name = |revision| if revision == first { "first" } else { "second" };
             let seen: Vec<String> = events
                 .map(|event| {
                     let kind = if event.r#type == 0 { "put" } else { "delete" };
-                    format!("{kind} {}", name(event.kv.expect("kv").mod_revision))
+                    format!("{kind} {}", name(event.kv.expect("the event has a kv").mod_revision))
                 })
                 .collect();
             assert_eq!(seen, expected, "{filters:?}");
@@ -338,35 +344,41 @@ fn filters_hide_their_kind_of_event_and_an_unknown_one_nothing() {
 fn fragments_are_below_the_limit_and_all_but_the_last_say_that_more_follows() {
     let server = Server::new();
     let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 70, group: 0 };
-    let whole = server.hub.open_stream(limits);
-    let cut = server.hub.open_stream(limits);
+    let unfragmented = server.hub.open_stream(limits);
+    let fragmented = server.hub.open_stream(limits);
     let request = watch_range("a", "z");
-    whole.create(&request).expect("created");
-    cut.create(&WatchCreateRequest { fragment: true, ..request }).expect("created");
+    unfragmented.create(&request).expect("the watcher is created");
+    fragmented
+        .create(&WatchCreateRequest { fragment: true, ..request })
+        .expect("the watcher is created");
     server.write(&ops(&format!("a=1 b={} c=3 d=4 e=5 f=6", "long".repeat(50))));
     server.put("a", &"long".repeat(50));
-    let whole: Vec<_> = drain(&whole).split_off(1);
-    let cut: Vec<_> = drain(&cut).split_off(1);
-    assert_eq!(whole.len(), 2, "without the wish for fragments an answer has any size");
-    let sizes: Vec<usize> = cut.iter().map(|response| response.events.len()).collect();
-    assert_eq!(sizes, [1, 1, 3, 1, 1], "a single event is never cut");
-    assert!(cut.iter().all(|response| response.events.len() == 1 || response.encoded_len() < 70));
-    let flags: Vec<bool> = cut.iter().map(|response| response.fragment).collect();
+    let unfragmented: Vec<_> = drain(&unfragmented).split_off(1);
+    let fragmented: Vec<_> = drain(&fragmented).split_off(1);
+    assert_eq!(unfragmented.len(), 2, "a response is not split unless fragments were requested");
+    let sizes: Vec<usize> = fragmented.iter().map(|response| response.events.len()).collect();
+    assert_eq!(sizes, [1, 1, 3, 1, 1], "a single event is never split");
+    assert!(
+        fragmented.iter().all(|response| response.events.len() == 1 || response.encoded_len() < 70)
+    );
+    let flags: Vec<bool> = fragmented.iter().map(|response| response.fragment).collect();
     assert_eq!(flags, [true, true, true, false, false]);
     let events = |responses: Vec<WatchResponse>| -> Vec<mvccpb::Event> {
         responses.into_iter().flat_map(|response| response.events).collect()
     };
-    assert_eq!(events(cut), events(whole));
+    assert_eq!(events(fragmented), events(unfragmented));
 }
 
 #[test]
 fn a_progress_tick_tells_watchers_that_asked_and_skips_one_after_an_event() {
     let server = Server::new();
     let stream = server.open();
-    let asks = WatchCreateRequest { progress_notify: true, ..watch_key("a") };
-    stream.create(&asks).expect("created");
-    stream.create(&watch_key("a")).expect("created");
-    stream.create(&WatchCreateRequest { key: "b".into(), ..asks }).expect("created");
+    let with_progress = WatchCreateRequest { progress_notify: true, ..watch_key("a") };
+    stream.create(&with_progress).expect("the watcher is created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
+    stream
+        .create(&WatchCreateRequest { key: "b".into(), ..with_progress })
+        .expect("the watcher is created");
     drain(&stream);
     stream.progress_tick();
     assert_eq!(lines(&stream), ["0@1", "2@1"]);
@@ -383,8 +395,8 @@ fn a_progress_tick_leaves_out_watchers_that_are_not_in_sync() {
     let mut server = Server::new();
     server.put("a", "2");
     let stream = server.open();
-    let asks = WatchCreateRequest { progress_notify: true, ..watch_key("b") };
-    stream.create(&from(2, asks)).expect("created");
+    let with_progress = WatchCreateRequest { progress_notify: true, ..watch_key("b") };
+    stream.create(&from(2, with_progress)).expect("the watcher is created");
     drain(&stream);
     stream.progress_tick();
     assert!(lines(&stream).is_empty());
@@ -398,20 +410,20 @@ fn a_progress_request_is_answered_once_if_all_watchers_are_in_sync() {
     let mut server = Server::new();
     let stream = server.open();
     stream.progress();
-    assert!(lines(&stream).is_empty(), "no watcher, no answer");
-    stream.create(&watch_key("a")).expect("created");
-    stream.create(&watch_key("b")).expect("created");
+    assert!(lines(&stream).is_empty(), "a stream without watchers gets no response");
+    stream.create(&watch_key("a")).expect("the watcher is created");
+    stream.create(&watch_key("b")).expect("the watcher is created");
     stream.progress();
     assert_eq!(lines(&stream), ["0@1 created", "1@1 created", "-1@1"]);
     server.put("c", "2");
-    stream.create(&from(2, watch_key("c"))).expect("created");
+    stream.create(&from(2, watch_key("c"))).expect("the watcher is created");
     stream.progress();
-    assert_eq!(lines(&stream), ["2@2 created"], "one is not in sync");
+    assert_eq!(lines(&stream), ["2@2 created"], "one watcher is unsynced");
     server.catch_up();
     assert_eq!(lines(&stream), ["2@2 +c=2:2", "-1@2"]);
-    stream.create(&from(9, watch_key("d"))).expect("created");
+    stream.create(&from(9, watch_key("d"))).expect("the watcher is created");
     stream.progress();
-    assert_eq!(lines(&stream), ["3@2 created"], "one waits for the future");
+    assert_eq!(lines(&stream), ["3@2 created"], "one watcher starts at a future revision");
     stream.cancel(3);
     stream.progress();
     assert_eq!(lines(&stream), ["3@2 canceled", "-1@2"]);
@@ -425,8 +437,8 @@ fn a_progress_request_is_not_answered_while_an_id_canceled_by_compaction_is_take
     server.put("a", "3");
     server.compact(3);
     let stream = server.open();
-    stream.create(&watch_key("a")).expect("created");
-    stream.create(&from(2, watch_key("a"))).expect("created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
+    stream.create(&from(2, watch_key("a"))).expect("the watcher is created");
     drain(&stream);
     stream.progress();
     assert!(lines(&stream).is_empty());
@@ -442,11 +454,11 @@ fn a_deferred_compacted_watcher_is_silent_until_it_is_reported_and_delays_no_oth
     server.compact(server.put("a", "3"));
     let stream = server.open();
     stream.defer_compacted();
-    stream.create(&watch_key("a")).expect("created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
     assert!(!stream.has_unreported());
     let compacted = WatchCreateRequest { progress_notify: true, ..from(2, watch_key("a")) };
-    stream.create(&compacted).expect("created");
-    stream.create(&compacted).expect("created");
+    stream.create(&compacted).expect("the watcher is created");
+    stream.create(&compacted).expect("the watcher is created");
     stream.cancel(2);
     server.put("a", "4");
     stream.progress();
@@ -466,8 +478,8 @@ fn progress_stands_behind_the_events_it_vouches_for() {
     let stream = server.open();
     stream
         .create(&WatchCreateRequest { progress_notify: true, ..watch_key("a") })
-        .expect("created");
-    stream.create(&watch_key("b")).expect("created");
+        .expect("the watcher is created");
+    stream.create(&watch_key("b")).expect("the watcher is created");
     server.put("a", "2");
     stream.progress();
     server.put("b", "3");
@@ -481,10 +493,10 @@ fn progress_stands_behind_the_events_it_vouches_for() {
 fn the_counters_follow_streams_watchers_and_events() {
     let mut server = Server::new();
     let stream = server.open();
-    stream.create(&watch_key("a")).expect("created");
-    stream.create(&watch_key("a")).expect("created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
     server.put("a", "2");
-    stream.create(&from(2, watch_key("a"))).expect("created");
+    stream.create(&from(2, watch_key("a"))).expect("the watcher is created");
     let counters = server.hub.counters();
     assert_eq!((counters.streams, counters.watchers, counters.slow_watchers), (1, 3, 1));
     assert_eq!((counters.pending_events, counters.events_total), (2, 0));
@@ -493,7 +505,11 @@ fn the_counters_follow_streams_watchers_and_events() {
         assert!(stream.poll_responses(&cx, &HEADER, 1, &mut Vec::new()).is_ready());
     }
     let counters = server.hub.counters();
-    assert_eq!((counters.pending_events, counters.events_total), (1, 1), "two created, one event");
+    assert_eq!(
+        (counters.pending_events, counters.events_total),
+        (1, 1),
+        "two create responses and one event were sent"
+    );
     server.catch_up();
     drain(&stream);
     let counters = server.hub.counters();

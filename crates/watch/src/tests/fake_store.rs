@@ -32,7 +32,7 @@ pub(super) struct Change {
     pub(super) pruned: bool,
 }
 
-pub(super) struct Past {
+pub(super) struct FakeStore {
     log: Mutex<Log>,
     /// The records that scans have visited.
     pub(super) scanned: AtomicUsize,
@@ -44,7 +44,7 @@ struct Log {
     compacted: i64,
 }
 
-impl Past {
+impl FakeStore {
     pub(super) fn new() -> Self {
         Self {
             log: Mutex::new(Log { changes: Vec::new(), current: 1, compacted: 0 }),
@@ -56,9 +56,9 @@ impl Past {
     pub(super) fn commit(&self, ops: &[Op]) -> Vec<(Revision, Record)> {
         let mut log = self.log.lock();
         let main = log.current + 1;
-        let begin = log.changes.len();
+        let start = log.changes.len();
         for op in ops {
-            let sub = (log.changes.len() - begin) as i64;
+            let sub = (log.changes.len() - start) as i64;
             let (key, kv) = match op {
                 Op::Put(key, value) => (key, Some(log.put(main, key, value))),
                 Op::Delete(key) if log.at(key, i64::MAX).is_some() => (key, None),
@@ -69,10 +69,10 @@ impl Past {
             let change = Change { revision, key: key.clone(), kv, prev, pruned: false };
             log.changes.push(Arc::new(change));
         }
-        if log.changes.len() > begin {
+        if log.changes.len() > start {
             log.current = main;
         }
-        log.changes[begin..].iter().map(|change| (change.revision, change.record())).collect()
+        log.changes[start..].iter().map(|change| (change.revision, change.record())).collect()
     }
 
     /// Compacts at `revision`, removing the changes that are superseded by then. Deletions at `revision` itself are
@@ -101,16 +101,17 @@ impl Past {
 
 impl Change {
     fn record(&self) -> Record {
-        let bare = || KeyValue { key: self.key.clone().into(), ..KeyValue::default() };
-        let kv = self.kv.clone().unwrap_or_else(bare);
+        let key_only = || KeyValue { key: self.key.clone().into(), ..KeyValue::default() };
+        let kv = self.kv.clone().unwrap_or_else(key_only);
         Record { tombstone: self.kv.is_none(), bytes: kv.encode_to_vec().into() }
     }
 }
 
 impl Log {
     fn at(&self, key: &str, revision: i64) -> Option<KeyValue> {
-        let of_key = |change: &&Arc<Change>| change.key == key && change.revision.main <= revision;
-        self.changes.iter().rev().find(of_key)?.kv.clone()
+        let matches_key =
+            |change: &&Arc<Change>| change.key == key && change.revision.main <= revision;
+        self.changes.iter().rev().find(matches_key)?.kv.clone()
     }
 
     fn put(&self, main: i64, key: &str, value: &str) -> KeyValue {
@@ -126,7 +127,7 @@ impl Log {
     }
 }
 
-impl EventStore for Past {
+impl EventStore for FakeStore {
     fn compact_revision(&self) -> i64 {
         self.log.lock().compacted
     }
@@ -138,8 +139,8 @@ impl EventStore for Past {
         visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
         let log = self.log.lock();
-        let begin = log.changes.partition_point(|change| change.revision.main < from);
-        for change in log.changes[begin..].iter().filter(|change| !change.pruned) {
+        let start = log.changes.partition_point(|change| change.revision.main < from);
+        for change in log.changes[start..].iter().filter(|change| !change.pruned) {
             self.scanned.fetch_add(1, Ordering::Relaxed);
             if change.revision.main >= until || visit(change.revision, change.record()).is_break() {
                 break;

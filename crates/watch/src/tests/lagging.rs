@@ -29,9 +29,9 @@ fn a_round_reads_little_more_than_it_sends() {
         let request = |start| WatchCreateRequest { prev_kv, ..from(start, watch_key("k")) };
         let streams = [3, 200, 400].map(|start| watching(&server, &request(start)));
         server.round(&Budget::default()).wakes.wake_all();
-        let each = if prev_kv { 5 } else { 10 };
-        assert_eq!(streams.each_ref().map(events), [each; 3]);
-        assert_eq!(server.past.scanned.load(Relaxed), 3 * (each + 1));
+        let events_per_response = if prev_kv { 5 } else { 10 };
+        assert_eq!(streams.each_ref().map(events), [events_per_response; 3]);
+        assert_eq!(server.past.scanned.load(Relaxed), 3 * (events_per_response + 1));
     }
 }
 
@@ -48,16 +48,16 @@ fn with_the_reserve_a_stream_queues_as_many_responses_as_in_etcd() {
 fn streams_share_the_reserve_and_give_it_back() {
     let server = Server::new();
     server.hub.set_reserve(50_000);
-    let filled = || {
+    let filled_stream = || {
         let stream = watching(&server, &watch_key("k"));
         put_kilobytes(&server, 100);
         stream
     };
-    let first = filled();
-    let [second, first] = [&filled(), &first].map(events);
+    let first = filled_stream();
+    let [second, first] = [&filled_stream(), &first].map(events);
     assert!((29..33).contains(&first) && (18..22).contains(&second), "{first} {second}");
-    drop(filled());
-    assert_eq!(events(&filled()), first);
+    drop(filled_stream());
+    assert_eq!(events(&filled_stream()), first);
 }
 
 /// Dequeues one response and returns its number of events.
@@ -160,6 +160,6 @@ fn events_in_the_reserve_count_as_lag_and_delay_no_stop() {
     put_kilobytes(&server, 50);
     assert_eq!((stream.backlog().slow_watchers, stream.backlog().revisions), (1, 50));
     server.hub.close();
-    let revisions = drain(&stream).into_iter().map(|it| it.header.unwrap().revision);
+    let revisions = drain(&stream).into_iter().map(|response| response.header.unwrap().revision);
     assert!(revisions.eq(2..11));
 }

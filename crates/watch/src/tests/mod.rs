@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Waker};
 
 use etched_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use etched_proto::mvccpb;
-use fake_store::{Op, Past};
+use fake_store::{FakeStore, Op};
 use prost::Message;
 
 use super::{Budget, CatchUp, Hub, Limits, RoundOutcome, Stream, WatchCreateError};
@@ -25,7 +25,7 @@ use super::{Budget, CatchUp, Hub, Limits, RoundOutcome, Stream, WatchCreateError
 /// Stands in for apply: a store with its history, and the hub.
 #[derive(Clone)]
 struct Apply {
-    past: Arc<Past>,
+    past: Arc<FakeStore>,
     hub: Hub,
 }
 
@@ -55,7 +55,7 @@ impl Apply {
     /// Commits one transaction, notifies the hub, and returns the resulting revision.
     fn write(&self, ops: &[Op]) -> i64 {
         let records = self.past.commit(ops);
-        self.hub.notify(&records, &*self.past).expect("the past can be read").wake_all();
+        self.hub.notify(&records, &*self.past).expect("the store is readable").wake_all();
         self.past.current()
     }
 
@@ -76,7 +76,7 @@ impl Apply {
 impl Server {
     fn new() -> Self {
         let (hub, catch_up) = Hub::new(1, 0);
-        Self { apply: Apply { past: Arc::new(Past::new()), hub }, catch_up }
+        Self { apply: Apply { past: Arc::new(FakeStore::new()), hub }, catch_up }
     }
 
     /// Runs rounds until there is nothing to do.
@@ -89,7 +89,7 @@ impl Server {
     }
 
     fn round(&mut self, budget: &Budget) -> RoundOutcome {
-        self.catch_up.run(&*self.apply.past, budget).expect("the past can be read")
+        self.catch_up.run(&*self.apply.past, budget).expect("the store is readable")
     }
 }
 
@@ -123,11 +123,11 @@ fn from(start_revision: i64, request: WatchCreateRequest) -> WatchCreateRequest 
 
 /// Formats a response as one short line, for use in assertions.
 fn line(response: &WatchResponse) -> String {
-    let header = response.header.as_ref().expect("every answer has a header");
+    let header = response.header.as_ref().expect("every response has a header");
     assert_eq!((header.cluster_id, header.member_id, header.raft_term), (7, 8, 3));
     let mut line = format!("{}@{}", response.watch_id, header.revision);
-    let mut add = |yes: bool, text: String| {
-        if yes {
+    let mut add = |condition: bool, text: String| {
+        if condition {
             line.push(' ');
             line.push_str(&text);
         }
@@ -148,12 +148,12 @@ fn event_text(event: &mvccpb::Event) -> String {
     let kv = event.kv.as_ref().expect("an event has its kv");
     let text = |bytes: &bytes::Bytes| String::from_utf8_lossy(bytes).into_owned();
     let mut line = if event.r#type == mvccpb::event::EventType::Delete as i32 {
-        let bare = mvccpb::KeyValue {
+        let key_only = mvccpb::KeyValue {
             key: kv.key.clone(),
             mod_revision: kv.mod_revision,
             ..Default::default()
         };
-        assert_eq!(*kv, bare, "a delete tells only key and revision");
+        assert_eq!(*kv, key_only, "a delete event has only the key and the revision");
         format!("-{}:{}", text(&kv.key), kv.mod_revision)
     } else {
         format!("+{}={}:{}", text(&kv.key), text(&kv.value), kv.mod_revision)

@@ -63,27 +63,27 @@ impl Totals {
 
 fn run(seed: u64) -> Totals {
     let (hub, mut catch_up) = Hub::new(1, 0);
-    let apply = Apply { past: Arc::new(Past::new()), hub };
+    let apply = Apply { past: Arc::new(FakeStore::new()), hub };
     let world = Mutex::new(World::new(apply.clone(), seed));
     let history = Interleaved { apply, world: &world };
     for _ in 0..120 {
         world.lock().step();
         if world.lock().random.one_in(4) {
             let budget = world.lock().budget();
-            catch_up.run(&history, &budget).expect("readable").wakes.wake_all();
+            catch_up.run(&history, &budget).expect("the store is readable").wakes.wake_all();
         }
     }
     let mut world = world.into_inner();
     for _ in 0..100_000 {
         let budget = world.budget();
-        let round = catch_up.run(&*world.apply.past, &budget).expect("readable");
+        let round = catch_up.run(&*world.apply.past, &budget).expect("the store is readable");
         let read: usize = (0..world.clients.len()).map(|client| world.drain(client, 4_000)).sum();
         if read == 0 && !round.worked {
             world.check_end();
             return world.totals;
         }
     }
-    panic!("seed {seed}: the hub never comes to rest");
+    panic!("seed {seed}: the hub never becomes idle");
 }
 
 /// An event store that runs other random steps before and after each scan.
@@ -93,7 +93,7 @@ struct Interleaved<'a> {
 }
 
 impl Interleaved<'_> {
-    fn let_it_move(&self) {
+    fn run_random_steps(&self) {
         let mut world = self.world.lock();
         for _ in 0..world.random.below(4) {
             world.step();
@@ -112,9 +112,9 @@ impl EventStore for Interleaved<'_> {
         until: i64,
         visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
-        self.let_it_move();
+        self.run_random_steps();
         self.apply.past.scan(from, until, visit)?;
-        self.let_it_move();
+        self.run_random_steps();
         Ok(())
     }
 
@@ -260,15 +260,15 @@ impl World {
             let ops = self.transaction();
             batch.extend(self.apply.past.commit(&ops));
         }
-        self.apply.hub.notify(&batch, &*self.apply.past).expect("readable").wake_all();
+        self.apply.hub.notify(&batch, &*self.apply.past).expect("the store is readable").wake_all();
     }
 
     fn compact(&mut self) {
         let current = self.apply.past.current();
         let compact_revision = self.apply.past.compact_revision();
         if current > compact_revision {
-            let above = 1 + self.random.below((current - compact_revision) as usize);
-            self.apply.compact(compact_revision + above as i64);
+            let offset = 1 + self.random.below((current - compact_revision) as usize);
+            self.apply.compact(compact_revision + offset as i64);
         }
     }
 
@@ -291,11 +291,11 @@ impl World {
         };
         let client = &mut self.clients[client];
         if let Ok(watch_id) = client.stream.create(&request) {
-            let begin = if start == 0 { current + 1 } else { start };
-            let seen = begin - 1;
+            let first = if start == 0 { current + 1 } else { start };
+            let seen = first - 1;
             let header = current;
             let watched =
-                Watched { request, begin, seen, header, partial: vec![], compacted: false };
+                Watched { request, begin: first, seen, header, partial: vec![], compacted: false };
             client.expected.push((watch_id, Expected::Created(Box::new(watched))));
         } else {
             assert!(!end.is_empty() && end != "\0" && end <= key, "refused without a reason");
@@ -340,17 +340,18 @@ impl World {
         let changes = self.apply.past.changes();
         let current = self.apply.past.current();
         for client in &self.clients {
-            assert!(client.expected.is_empty(), "seed {}: unanswered", self.seed);
+            assert!(client.expected.is_empty(), "seed {}: a request got no response", self.seed);
             for watched in client.watchers.values().filter(|watched| !watched.compacted) {
                 let missing = watched.missing(&changes, current);
                 assert!(missing.is_empty(), "seed {}: {watched:?} misses {missing:?}", self.seed);
             }
-            let told =
+            let gets_progress =
                 |watched: &Watched| !watched.compacted && watched.request.start_revision <= current;
-            let all = !client.watchers.is_empty() && client.watchers.values().all(told);
+            let all_get_progress =
+                !client.watchers.is_empty() && client.watchers.values().all(gets_progress);
             client.stream.progress();
             let responses = lines(&client.stream);
-            let expected = if all { vec![format!("-1@{current}")] } else { vec![] };
+            let expected = if all_get_progress { vec![format!("-1@{current}")] } else { vec![] };
             assert_eq!(responses, expected, "seed {}", self.seed);
         }
         let counters = self.apply.hub.counters();
@@ -374,7 +375,7 @@ impl Client {
         assert!(revision <= check.current, "seed {seed}: {response:?}");
         if response.canceled && response.compact_revision != 0 {
             totals.compacted += 1;
-            let watched = self.watchers.get_mut(&id).expect("created before");
+            let watched = self.watchers.get_mut(&id).expect("the watcher was created earlier");
             assert_eq!((revision, watched.partial.len()), (0, 0));
             assert!(watched.next() < response.compact_revision, "seed {seed}: {watched:?}");
             watched.compacted = true;
@@ -396,14 +397,19 @@ impl Client {
         } else {
             let limit = self.fragment_bytes;
             let split = response.events.len() > 1 && response.encoded_len() >= limit;
-            let watched = self.watchers.get_mut(&id).expect("created and not canceled");
+            let watched =
+                self.watchers.get_mut(&id).expect("the watcher exists and is not canceled");
             assert!(!split || !watched.request.fragment, "seed {seed}: larger than a fragment");
             watched.events(response, revision, check, totals);
         }
     }
 
     fn progress(&mut self, id: i64, revision: i64, check: &Check) {
-        assert!(!self.watchers.is_empty(), "seed {}: progress of nobody", check.seed);
+        assert!(
+            !self.watchers.is_empty(),
+            "seed {}: progress on a stream without watchers",
+            check.seed
+        );
         for (watch_id, watched) in &mut self.watchers {
             if id == -1 || id == *watch_id {
                 assert!(id == -1 || watched.request.progress_notify);
@@ -411,7 +417,11 @@ impl Client {
                 assert!(revision >= watched.request.start_revision, "seed {}", check.seed);
                 assert!(revision >= watched.header, "seed {}", check.seed);
                 let missing = watched.missing(&check.changes, revision);
-                assert!(missing.is_empty(), "seed {}: too early for {missing:?}", check.seed);
+                assert!(
+                    missing.is_empty(),
+                    "seed {}: progress was reported before {missing:?}",
+                    check.seed
+                );
                 watched.seen = watched.seen.max(revision);
                 watched.header = revision;
             }
@@ -426,8 +436,8 @@ impl Watched {
 
     fn events(&mut self, response: WatchResponse, header: i64, check: &Check, totals: &mut Totals) {
         let seed = check.seed;
-        assert!(!self.compacted, "seed {seed}: events after the end");
-        assert!(header >= self.header, "seed {seed}: the header goes back");
+        assert!(!self.compacted, "seed {seed}: events after a compaction canceled the watcher");
+        assert!(header >= self.header, "seed {seed}: the header revision decreased");
         self.partial.extend(response.events);
         if response.fragment {
             assert!(self.request.fragment);
@@ -435,7 +445,8 @@ impl Watched {
             return;
         }
         let events = std::mem::take(&mut self.partial);
-        let mod_revision = |event: &Event| event.kv.as_ref().expect("kv").mod_revision;
+        let mod_revision =
+            |event: &Event| event.kv.as_ref().expect("the event has a kv").mod_revision;
         let last = events.last().map(mod_revision).expect("events");
         assert!(last <= header, "seed {seed}");
         let mut rest = events.iter();
@@ -452,7 +463,7 @@ impl Watched {
                 event => panic!("seed {seed}: {event:?} instead of {expected:?} for {self:?}"),
             }
         }
-        assert_eq!(rest.as_slice(), [], "seed {seed}: not wanted, or a second time");
+        assert_eq!(rest.as_slice(), [], "seed {seed}: unexpected or duplicate events");
         totals.events += events.len();
         totals.caught_up += usize::from(mod_revision(&events[0]) < last);
         self.seen = last;
@@ -460,29 +471,34 @@ impl Watched {
     }
 
     /// The changes that the watcher must get next, up to a revision.
-    fn matching<'a>(&self, changes: &'a [Arc<Change>], upto: i64) -> Vec<&'a Change> {
+    fn matching<'a>(&self, changes: &'a [Arc<Change>], up_to: i64) -> Vec<&'a Change> {
         let next = self.next();
-        let wanted = |change: &&Change| {
+        let is_match = |change: &&Change| {
             let revision = change.revision.main;
-            revision >= next && revision <= upto && self.holds(&change.key) && self.takes(change)
+            revision >= next
+                && revision <= up_to
+                && self.covers_key(&change.key)
+                && self.accepts(change)
         };
-        let begin = changes.partition_point(|change| change.revision.main < next);
-        changes[begin..].iter().map(|change| &**change).filter(wanted).collect()
+        let first = changes.partition_point(|change| change.revision.main < next);
+        changes[first..].iter().map(|change| &**change).filter(is_match).collect()
     }
 
-    /// Returns the changes up to `upto` that the watcher has not received yet. If a revision changes a key twice, a
+    /// Returns the changes up to `up_to` that the watcher has not received yet. If a revision changes a key twice, a
     /// compaction at that revision removes the first change without canceling the watcher, as in etcd.
-    fn missing<'a>(&self, changes: &'a [Arc<Change>], upto: i64) -> Vec<&'a Change> {
+    fn missing<'a>(&self, changes: &'a [Arc<Change>], up_to: i64) -> Vec<&'a Change> {
         let is_replaced = |change: &Change| {
-            let mut same = changes.iter().filter(|it| it.revision.main == change.revision.main);
-            same.any(|it| it.key == change.key && it.revision.sub > change.revision.sub)
+            let mut same_revision =
+                changes.iter().filter(|other| other.revision.main == change.revision.main);
+            same_revision
+                .any(|other| other.key == change.key && other.revision.sub > change.revision.sub)
         };
-        let mut missing = self.matching(changes, upto);
+        let mut missing = self.matching(changes, up_to);
         missing.retain(|change| !(change.pruned && is_replaced(change)));
         missing
     }
 
-    fn holds(&self, key: &str) -> bool {
+    fn covers_key(&self, key: &str) -> bool {
         let end = &self.request.range_end[..];
         match end {
             b"" => self.request.key == key.as_bytes(),
@@ -491,13 +507,13 @@ impl Watched {
         }
     }
 
-    fn takes(&self, change: &Change) -> bool {
+    fn accepts(&self, change: &Change) -> bool {
         !self.request.filters.contains(&i32::from(change.kv.is_none()))
     }
 
     fn event_of(&self, change: &Change) -> Event {
         let main = change.revision.main;
-        let bare = mvccpb::KeyValue {
+        let key_only = mvccpb::KeyValue {
             key: change.key.clone().into(),
             mod_revision: main,
             ..mvccpb::KeyValue::default()
@@ -505,6 +521,6 @@ impl Watched {
         let is_create = change.kv.as_ref().is_some_and(|kv| kv.create_revision == main);
         let prev = change.prev.clone().filter(|_| self.request.prev_kv && !is_create);
         let delete = i32::from(change.kv.is_none());
-        Event { r#type: delete, kv: Some(change.kv.clone().unwrap_or(bare)), prev_kv: prev }
+        Event { r#type: delete, kv: Some(change.kv.clone().unwrap_or(key_only)), prev_kv: prev }
     }
 }

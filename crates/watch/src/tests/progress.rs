@@ -106,23 +106,23 @@ fn the_response_to_a_request_is_not_repeated_as_a_notification() {
 fn no_progress_passes_an_event_that_the_user_may_not_read() {
     let mut server = Server::new();
     let synced = open_with_watchers(&server, &[notified("b")]);
-    let behind = open_with_watchers(&server, &[from(server.put("a", "v"), notified("a"))]);
+    let lagging = open_with_watchers(&server, &[from(server.put("a", "v"), notified("a"))]);
     let deny = || Access::Guarded(PermissionCheck(Box::new(|_| Some("denied".to_owned()))));
     server.hub.recheck_permissions(|_, _, _| deny()).wake_all();
-    behind.progress();
-    behind.notify_progress(usize::MAX);
+    lagging.progress();
+    lagging.notify_progress(usize::MAX);
     server.put("b", "v");
     server.catch_up();
     synced.notify_progress(usize::MAX);
     assert_eq!(lines(&synced), ["0@2 canceled 'denied'"]);
-    assert_eq!(lines(&behind), ["0@3 canceled 'denied'"]);
+    assert_eq!(lines(&lagging), ["0@3 canceled 'denied'"]);
 }
 
 #[test]
 fn a_waiting_request_gets_no_response_directly_after_a_denial() {
     let mut server = Server::new();
-    let behind = from(server.put("a", "v"), watch_key("a"));
-    let stream = open_with_watchers(&server, &[watch_key("b"), behind]);
+    let lagging = from(server.put("a", "v"), watch_key("a"));
+    let stream = open_with_watchers(&server, &[watch_key("b"), lagging]);
     let deny = || Access::Guarded(PermissionCheck(Box::new(|_| Some("denied".to_owned()))));
     server.hub.recheck_permissions(|_, _, _| deny()).wake_all();
     stream.progress();

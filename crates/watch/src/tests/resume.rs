@@ -4,7 +4,7 @@ use super::*;
 
 impl Server {
     /// Changes the store without notifying the hub.
-    fn put_unnoticed(&self, key: &str) -> i64 {
+    fn put_without_notifying(&self, key: &str) -> i64 {
         self.past.commit(&[Op::Put(key.into(), "v".into())]);
         self.past.current()
     }
@@ -12,7 +12,7 @@ impl Server {
     fn resume(&mut self, compacted: i64) {
         self.hub.pause();
         self.past.compact(compacted);
-        self.catch_up = self.hub.resume(self.past.current(), compacted).expect("an open hub");
+        self.catch_up = self.hub.resume(self.past.current(), compacted).expect("the hub is open");
     }
 
     fn watching(&self, request: &WatchCreateRequest) -> Stream {
@@ -27,7 +27,7 @@ impl Server {
 fn missed_events_precede_new_events_and_progress() {
     let mut server = Server::new();
     let stream = server.watching(&WatchCreateRequest { progress_notify: true, ..watch_key("k") });
-    server.put_unnoticed("k");
+    server.put_without_notifying("k");
     server.resume(0);
     stream.progress();
     stream.progress_tick();
@@ -43,7 +43,7 @@ fn only_watchers_whose_next_revision_is_compacted_are_canceled() {
     let mut server = Server::new();
     let streams = [0, 3, 4, 5].map(|start| server.watching(&from(start, watch_key("k"))));
     for _ in 2..=4 {
-        server.put_unnoticed("k");
+        server.put_without_notifying("k");
     }
     server.resume(3);
     server.catch_up();
@@ -61,7 +61,7 @@ fn only_watchers_whose_next_revision_is_compacted_are_canceled() {
 fn an_unsynced_watcher_keeps_its_position() {
     let mut server = Server::new();
     let stream = server.watching(&from(server.put("k", "old"), watch_key("k")));
-    server.put_unnoticed("k");
+    server.put_without_notifying("k");
     server.resume(0);
     server.catch_up();
     assert_eq!(lines(&stream), ["0@3 +k=old:2 +k=v:3"]);

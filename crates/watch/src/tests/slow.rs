@@ -16,7 +16,7 @@ use crate::deliver::PREV_KV_READS_MAX;
 
 fn event_revisions(responses: &[WatchResponse]) -> Vec<i64> {
     let events = responses.iter().flat_map(|response| &response.events);
-    events.map(|event| event.kv.as_ref().expect("kv").mod_revision).collect()
+    events.map(|event| event.kv.as_ref().expect("the event has a kv").mod_revision).collect()
 }
 
 /// Reads the streams and runs rounds until there is nothing left.
@@ -35,9 +35,9 @@ fn settle(server: &mut Server, streams: &[&Stream], budget: &Budget) -> Vec<Vec<
 }
 
 #[derive(Default)]
-struct Count(AtomicUsize);
+struct WakeCounter(AtomicUsize);
 
-impl Wake for Count {
+impl Wake for WakeCounter {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -48,13 +48,13 @@ impl Wake for Count {
 fn a_stream_that_is_not_read_holds_bounded_memory_and_loses_nothing() {
     let mut server = Server::new();
     let stream = server.open_with(2_000);
-    stream.create(&watch_key("a")).expect("created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
     let last = (0..1_000).map(|value| server.put("a", &value.to_string())).max();
     let counters = server.hub.counters();
     assert!(counters.pending_events < 20, "{counters:?}");
     assert_eq!(counters.slow_watchers, 1);
     server.catch_up();
-    assert!(server.hub.counters().pending_events < 20, "catching up waits for room");
+    assert!(server.hub.counters().pending_events < 20, "catch-up waits for outbox capacity");
     let responses = settle(&mut server, &[&stream], &Budget::default()).remove(0);
     assert_eq!(event_revisions(&responses), (2..=1_001).collect::<Vec<i64>>());
     assert_eq!(last, Some(1_001));
@@ -71,7 +71,7 @@ fn values_before_a_change_count_as_memory_too() {
     }
     let stream = server.open_with(50_000);
     let deletes = WatchCreateRequest { filters: vec![0], prev_kv: true, ..watch_key("a") };
-    stream.create(&from(2, deletes)).expect("created");
+    stream.create(&from(2, deletes)).expect("the watcher is created");
     server.catch_up();
     assert_eq!(server.hub.counters().pending_events, 5);
     let responses = settle(&mut server, &[&stream], &Budget::default()).remove(0);
@@ -85,21 +85,29 @@ fn many_values_from_before_are_read_by_the_catch_up_and_not_by_apply() {
     let write = |make: fn(String) -> Op| keys.iter().cloned().map(make).collect::<Vec<Op>>();
     let stream = server.open();
     let with_values = WatchCreateRequest { prev_kv: true, ..watch_range("a", "b") };
-    stream.create(&with_values).expect("created");
-    stream.create(&watch_range("a", "b")).expect("created");
+    stream.create(&with_values).expect("the watcher is created");
+    stream.create(&watch_range("a", "b")).expect("the watcher is created");
     drain(&stream);
     server.write(&write(|key| Op::Put(key, "v".into())));
     server.write(&write(Op::Delete));
     let last = server.put("a", "last");
-    let of = |responses: &[WatchResponse], watch_id| {
+    let events_of = |responses: &[WatchResponse], watch_id| {
         let events = responses.iter().filter(move |response| response.watch_id == watch_id);
         events.flat_map(|response| response.events.clone()).collect::<Vec<_>>()
     };
-    let at_once = drain(&stream);
-    assert_eq!(of(&at_once, 1).len(), 2 * keys.len() + 1, "who wants none waits for nothing");
-    assert_eq!(of(&at_once, 0).len(), keys.len(), "there was nothing before the creations");
+    let immediate = drain(&stream);
+    assert_eq!(
+        events_of(&immediate, 1).len(),
+        2 * keys.len() + 1,
+        "a watcher without prev_kv is not delayed"
+    );
+    assert_eq!(
+        events_of(&immediate, 0).len(),
+        keys.len(),
+        "create events have no previous value to read"
+    );
     server.catch_up();
-    let events = of(&drain(&stream), 0);
+    let events = events_of(&drain(&stream), 0);
     assert_eq!(events.len(), keys.len() + 1);
     let deleted = &events[..keys.len()];
     assert!(deleted.iter().all(|event| event.prev_kv.as_ref().is_some_and(|kv| kv.value == "v")));
@@ -112,7 +120,7 @@ fn an_answer_larger_than_the_limit_still_gets_through() {
     let mut server = Server::new();
     let stream = server.open_with(10);
     let big = "x".repeat(10_000);
-    stream.create(&watch_key("a")).expect("created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
     drain(&stream);
     server.put("a", &big);
     server.put("a", &big);
@@ -125,14 +133,18 @@ fn an_answer_larger_than_the_limit_still_gets_through() {
 fn watchers_of_other_streams_stay_in_sync_beside_a_slow_one() {
     let server = Server::new();
     let slow = server.open_with(1);
-    let quick = server.open();
-    slow.create(&watch_key("a")).expect("created");
-    quick.create(&watch_key("a")).expect("created");
+    let fast = server.open();
+    slow.create(&watch_key("a")).expect("the watcher is created");
+    fast.create(&watch_key("a")).expect("the watcher is created");
     for value in ["2", "3", "4"] {
         server.put("a", value);
     }
-    assert_eq!(event_revisions(&drain(&quick)), [2, 3, 4]);
-    assert_eq!(event_revisions(&drain(&slow)), [] as [i64; 0], "the created answer took the room");
+    assert_eq!(event_revisions(&drain(&fast)), [2, 3, 4]);
+    assert_eq!(
+        event_revisions(&drain(&slow)),
+        [] as [i64; 0],
+        "the create response filled the outbox"
+    );
 }
 
 #[test]
@@ -142,13 +154,18 @@ fn what_is_notified_while_a_round_reads_is_neither_lost_nor_doubled() {
         server.put("a", value);
     }
     let stream = server.open();
-    stream.create(&from(2, watch_key("a"))).expect("created");
-    let during = During::new(&server, |apply| {
+    stream.create(&from(2, watch_key("a"))).expect("the watcher is created");
+    let store = StoreWithHook::new(&server, |apply| {
         apply.put("a", "4");
         apply.put("b", "5");
         apply.put("a", "6");
     });
-    server.catch_up.run(&during, &Budget::default()).expect("readable").wakes.wake_all();
+    server
+        .catch_up
+        .run(&store, &Budget::default())
+        .expect("the store is readable")
+        .wakes
+        .wake_all();
     server.put("a", "7");
     stream.progress();
     let expected =
@@ -162,14 +179,19 @@ fn a_compaction_while_a_round_reads_cancels_instead_of_leaving_a_gap() {
     for value in ["2", "3", "4"] {
         server.put("a", value);
     }
-    let below = server.open();
+    let compacted_stream = server.open();
     let at = server.open();
-    below.create(&from(2, watch_key("a"))).expect("created");
-    at.create(&from(3, watch_key("a"))).expect("created");
+    compacted_stream.create(&from(2, watch_key("a"))).expect("the watcher is created");
+    at.create(&from(3, watch_key("a"))).expect("the watcher is created");
     // The store sees the compaction immediately, but the hub is notified only after the round.
-    let during = During::new(&server, |apply| apply.past.compact(3));
-    server.catch_up.run(&during, &Budget::default()).expect("readable").wakes.wake_all();
-    assert_eq!(lines(&below), ["0@4 created", "0@0 canceled compacted=3"]);
+    let store = StoreWithHook::new(&server, |apply| apply.past.compact(3));
+    server
+        .catch_up
+        .run(&store, &Budget::default())
+        .expect("the store is readable")
+        .wakes
+        .wake_all();
+    assert_eq!(lines(&compacted_stream), ["0@4 created", "0@0 canceled compacted=3"]);
     assert_eq!(lines(&at), ["0@4 created", "0@4 +a=3:3 +a=4:4"]);
 }
 
@@ -178,7 +200,7 @@ fn a_compaction_cancels_slow_watchers_that_are_below_it_and_no_others() {
     let mut server = Server::new();
     let stream = server.open_with(1);
     for key in ["a", "b", "c"] {
-        stream.create(&watch_key(key)).expect("created");
+        stream.create(&watch_key(key)).expect("the watcher is created");
     }
     for key in ["a", "b", "a"] {
         server.put(key, "x");
@@ -197,16 +219,26 @@ fn a_watcher_canceled_or_dropped_while_a_round_reads_gets_nothing_more() {
     server.put("a", "2");
     let kept = server.open();
     let dropped = Some(server.open());
-    kept.create(&from(2, watch_key("a"))).expect("created");
-    dropped.as_ref().expect("open").create(&from(2, watch_key("a"))).expect("created");
+    kept.create(&from(2, watch_key("a"))).expect("the watcher is created");
+    dropped
+        .as_ref()
+        .expect("open")
+        .create(&from(2, watch_key("a")))
+        .expect("the watcher is created");
     let ended = Mutex::new(dropped);
-    let during = During::new(&server, |apply| {
+    let store = StoreWithHook::new(&server, |apply| {
         kept.cancel(0);
-        kept.create(&WatchCreateRequest { watch_id: 4, ..watch_key("a") }).expect("created");
+        kept.create(&WatchCreateRequest { watch_id: 4, ..watch_key("a") })
+            .expect("the watcher is created");
         drop(ended.lock().take());
         apply.put("a", "3");
     });
-    server.catch_up.run(&during, &Budget::default()).expect("readable").wakes.wake_all();
+    server
+        .catch_up
+        .run(&store, &Budget::default())
+        .expect("the store is readable")
+        .wakes
+        .wake_all();
     assert_eq!(lines(&kept), ["0@2 created", "0@2 canceled", "4@2 created", "4@3 +a=3:3"]);
     assert_eq!(server.hub.counters().watchers, 1);
 }
@@ -222,22 +254,22 @@ fn every_watcher_moves_on_while_others_never_catch_up() {
     let rare = server.put("rare", "x");
     let stream = server.open_with(200);
     for _ in 0..5 {
-        stream.create(&from(2, watch_key("busy"))).expect("created");
+        stream.create(&from(2, watch_key("busy"))).expect("the watcher is created");
     }
-    stream.create(&from(2, watch_key("rare"))).expect("created");
+    stream.create(&from(2, watch_key("rare"))).expect("the watcher is created");
     let other = server.open_with(200);
-    other.create(&from(2, watch_key("busy"))).expect("created");
+    other.create(&from(2, watch_key("busy"))).expect("the watcher is created");
     let budget = Budget { watchers: 2, records: 10, bytes: 1 << 20, sent: 1 << 20 };
     let mut rounds = 0;
-    let mut rare_seen = false;
-    while !rare_seen {
+    let mut saw_rare_key = false;
+    while !saw_rare_key {
         rounds += 1;
         assert!(rounds < 1_000, "the watcher of the rare key starves");
         server.put("busy", "more");
         server.round(&budget).wakes.wake_all();
         drain(&other);
         let responses = drain(&stream);
-        rare_seen = responses
+        saw_rare_key = responses
             .iter()
             .any(|response| event_revisions(std::slice::from_ref(response)) == [rare]);
     }
@@ -251,8 +283,8 @@ fn a_watcher_of_a_rare_key_does_not_wait_for_the_backlog_of_its_neighbour() {
     }
     let rare = server.put("rare", "x");
     let stream = server.open_with(300);
-    stream.create(&from(2, watch_key("busy"))).expect("created");
-    stream.create(&from(2, watch_key("rare"))).expect("created");
+    stream.create(&from(2, watch_key("busy"))).expect("the watcher is created");
+    stream.create(&from(2, watch_key("rare"))).expect("the watcher is created");
     drain(&stream);
     let mut seen = Vec::new();
     for _ in 0..5 {
@@ -268,8 +300,8 @@ fn a_turn_brings_something_even_if_the_stream_has_filled_up_again() {
     let mut server = Server::new();
     server.put("a", "2");
     let stream = server.open_with(500);
-    stream.create(&watch_key("b")).expect("created");
-    stream.create(&from(2, watch_key("a"))).expect("created");
+    stream.create(&watch_key("b")).expect("the watcher is created");
+    stream.create(&from(2, watch_key("a"))).expect("the watcher is created");
     for value in ["3", "4", "5"] {
         server.put("b", value);
     }
@@ -286,7 +318,7 @@ fn watchers_at_nearby_revisions_share_one_scan() {
     }
     let stream = server.open();
     for start in 2..42 {
-        stream.create(&from(start, watch_key("a"))).expect("created");
+        stream.create(&from(start, watch_key("a"))).expect("the watcher is created");
     }
     let round = server.round(&Budget::default());
     assert!(round.worked && !round.more && server.hub.counters().slow_watchers == 0);
@@ -304,7 +336,7 @@ fn a_round_keeps_to_its_budget_at_whole_revisions() {
         server.write(&[op("a"), op("b"), op("c")]);
     }
     let stream = server.open();
-    stream.create(&from(2, watch_range("a", "z"))).expect("created");
+    stream.create(&from(2, watch_range("a", "z"))).expect("the watcher is created");
     drain(&stream);
     let budget = Budget { watchers: 1, records: 4, bytes: 1 << 20, sent: 1 << 20 };
     let mut sizes = Vec::new();
@@ -317,7 +349,7 @@ fn a_round_keeps_to_its_budget_at_whole_revisions() {
 #[test]
 fn a_batch_wakes_each_waiting_stream_once() {
     let server = Server::new();
-    let count = Arc::new(Count::default());
+    let count = Arc::new(WakeCounter::default());
     let waker = Waker::from(Arc::clone(&count));
     let cx = Context::from_waker(&waker);
     let mut replies = Vec::new();
@@ -325,7 +357,7 @@ fn a_batch_wakes_each_waiting_stream_once() {
         let limits = Limits { outbox_bytes: 1 << 20, fragment_bytes: 1 << 20, group };
         let stream = server.hub.open_stream(limits);
         for _ in 0..3 {
-            stream.create(&watch_key("a")).expect("created");
+            stream.create(&watch_key("a")).expect("the watcher is created");
         }
         assert!(stream.poll_responses(&cx, &HEADER, usize::MAX, &mut replies).is_ready());
         assert!(stream.poll_responses(&cx, &HEADER, usize::MAX, &mut replies).is_pending());
@@ -333,7 +365,7 @@ fn a_batch_wakes_each_waiting_stream_once() {
     });
     let mut batch = server.past.commit(&[Op::Put("a".into(), "2".into())]);
     batch.extend(server.past.commit(&[Op::Put("a".into(), "3".into())]));
-    let wakes = server.hub.notify(&batch, &*server.past).expect("readable");
+    let wakes = server.hub.notify(&batch, &*server.past).expect("the store is readable");
     assert_eq!(count.0.load(Ordering::Relaxed), 0, "the caller chooses when and where to wake");
     let mut groups: Vec<usize> = wakes.into_iter().map(|(group, _)| group).collect();
     groups.sort_unstable();
@@ -347,7 +379,7 @@ fn a_revision_notified_twice_stops_the_process() {
     let server = Server::new();
     let records = server.past.commit(&[Op::Put("a".into(), "2".into())]);
     for _ in 0..2 {
-        server.hub.notify(&records, &*server.past).expect("readable").wake_all();
+        server.hub.notify(&records, &*server.past).expect("the store is readable").wake_all();
     }
 }
 
@@ -355,22 +387,22 @@ fn a_revision_notified_twice_stops_the_process() {
 fn nobody_is_woken_by_keys_that_nobody_watches() {
     let server = Server::new();
     let stream = server.open();
-    stream.create(&watch_range("a", "c")).expect("created");
+    stream.create(&watch_range("a", "c")).expect("the watcher is created");
     drain(&stream);
     let batch = server.past.commit(&[Op::Put("c".into(), "2".into())]);
-    assert!(server.hub.notify(&batch, &*server.past).expect("readable").is_empty());
+    assert!(server.hub.notify(&batch, &*server.past).expect("the store is readable").is_empty());
 }
 
 #[test]
 fn requests_wait_while_the_outbox_is_full() {
     let server = Server::new();
-    let count = Arc::new(Count::default());
+    let count = Arc::new(WakeCounter::default());
     let waker = Waker::from(Arc::clone(&count));
     let cx = Context::from_waker(&waker);
     let stream = server.open_with(300);
     assert!(stream.poll_capacity(&cx).is_ready());
     for _ in 0..3 {
-        stream.create(&watch_key("a")).expect("created");
+        stream.create(&watch_key("a")).expect("the watcher is created");
     }
     assert!(stream.poll_capacity(&cx).is_pending());
     drain(&stream);
@@ -382,7 +414,7 @@ fn requests_wait_while_the_outbox_is_full() {
 fn closing_the_hub_ends_the_streams_and_the_catch_up() {
     let server = Server::new();
     let stream = server.open();
-    stream.create(&watch_key("a")).expect("created");
+    stream.create(&watch_key("a")).expect("the watcher is created");
     server.hub.close();
     let cx = Context::from_waker(Waker::noop());
     let mut replies = Vec::new();
@@ -397,8 +429,8 @@ fn closing_the_hub_ends_the_streams_and_the_catch_up() {
 
 #[test]
 fn a_store_that_cannot_be_read_leaves_the_watchers_where_they_were() {
-    struct Broken;
-    impl EventStore for Broken {
+    struct BrokenStore;
+    impl EventStore for BrokenStore {
         fn compact_revision(&self) -> i64 {
             0
         }
@@ -417,8 +449,8 @@ fn a_store_that_cannot_be_read_leaves_the_watchers_where_they_were() {
     let mut server = Server::new();
     server.put("a", "2");
     let stream = server.open();
-    stream.create(&from(2, watch_key("a"))).expect("created");
-    let error = server.catch_up.run(&Broken, &Budget::default()).expect_err("broken");
+    stream.create(&from(2, watch_key("a"))).expect("the watcher is created");
+    let error = server.catch_up.run(&BrokenStore, &Budget::default()).expect_err("broken");
     assert_eq!(error.to_string(), "the disk is gone");
     server.catch_up();
     assert_eq!(lines(&stream), ["0@2 created", "0@2 +a=2:2"]);
@@ -426,8 +458,8 @@ fn a_store_that_cannot_be_read_leaves_the_watchers_where_they_were() {
 
 #[test]
 fn the_record_that_a_restore_leaves_at_a_raised_revision_is_no_event() {
-    struct Raised(Apply);
-    impl EventStore for Raised {
+    struct BumpedStore(Apply);
+    impl EventStore for BumpedStore {
         fn compact_revision(&self) -> i64 {
             1
         }
@@ -450,25 +482,25 @@ fn the_record_that_a_restore_leaves_at_a_raised_revision_is_no_event() {
     let mut server = Server::new();
     server.put("a", "2");
     let stream = server.open();
-    stream.create(&from(1, watch_range("\0", "\0"))).expect("created");
-    let raised = Raised(server.apply.clone());
-    server.catch_up.run(&raised, &Budget::default()).expect("it is read");
+    stream.create(&from(1, watch_range("\0", "\0"))).expect("the watcher is created");
+    let raised = BumpedStore(server.apply.clone());
+    server.catch_up.run(&raised, &Budget::default()).expect("the store is readable");
     assert_eq!(lines(&stream), ["0@2 created", "0@2 +a=2:2"]);
 }
 
-/// An event store that runs `act` between the start of a catch-up round and its scan.
-struct During<F> {
+/// An event store that runs `action` between the start of a catch-up round and its scan.
+struct StoreWithHook<F> {
     apply: Apply,
-    act: Mutex<Option<F>>,
+    action: Mutex<Option<F>>,
 }
 
-impl<F: FnOnce(&Apply)> During<F> {
-    fn new(apply: &Apply, act: F) -> Self {
-        Self { apply: apply.clone(), act: Mutex::new(Some(act)) }
+impl<F: FnOnce(&Apply)> StoreWithHook<F> {
+    fn new(apply: &Apply, action: F) -> Self {
+        Self { apply: apply.clone(), action: Mutex::new(Some(action)) }
     }
 }
 
-impl<F: FnOnce(&Apply) + Send> EventStore for During<F> {
+impl<F: FnOnce(&Apply) + Send> EventStore for StoreWithHook<F> {
     fn compact_revision(&self) -> i64 {
         self.apply.past.compact_revision()
     }
@@ -479,8 +511,8 @@ impl<F: FnOnce(&Apply) + Send> EventStore for During<F> {
         until: i64,
         visit: &mut dyn FnMut(Revision, Record) -> ControlFlow<()>,
     ) -> Result<(), RecordsError> {
-        if let Some(act) = self.act.lock().take() {
-            act(&self.apply);
+        if let Some(action) = self.action.lock().take() {
+            action(&self.apply);
         }
         self.apply.past.scan(from, until, visit)
     }
@@ -499,7 +531,7 @@ fn a_round_gives_all_streams_together_no_more_than_its_share() {
     while server.put("a", &value) < last {}
     let streams: Vec<Stream> = (0..4).map(|_| server.open()).collect();
     for (start, stream) in (2..).zip(&streams) {
-        stream.create(&from(start, watch_key("a"))).expect("created");
+        stream.create(&from(start, watch_key("a"))).expect("the watcher is created");
         drain(stream);
     }
     let budget = Budget { sent: 40_000, ..Budget::default() };
@@ -523,15 +555,15 @@ fn a_round_gives_all_streams_together_no_more_than_its_share() {
 fn a_watcher_that_falls_behind_a_compaction_of_the_same_batch_is_canceled() {
     let mut server = Server::new();
     let slow = server.open_with(1);
-    slow.create(&watch_key("a")).expect("created");
+    slow.create(&watch_key("a")).expect("the watcher is created");
     server.put("z", "0");
     let other = server.open();
-    other.create(&from(2, watch_key("z"))).expect("created");
+    other.create(&from(2, watch_key("z"))).expect("the watcher is created");
     let mut records = server.past.commit(&[Op::Put("a".into(), "1".into())]);
     records.extend(server.past.commit(&[Op::Put("a".into(), "2".into())]));
     server.past.compact(4);
     server.catch_up();
-    server.hub.notify(&records, &*server.past).expect("it is read").wake_all();
+    server.hub.notify(&records, &*server.past).expect("the store is readable").wake_all();
     server.hub.notify_compacted(4).wake_all();
     let mut seen = lines(&slow);
     server.catch_up();

@@ -29,8 +29,8 @@ impl SpillStore for Disk {
 }
 
 impl SpilledBytes for Bytes {
-    fn read(&self, at: usize, most: usize) -> io::Result<Bytes> {
-        Ok(self.slice(at..at + most))
+    fn read(&self, at: usize, max_len: usize) -> io::Result<Bytes> {
+        Ok(self.slice(at..at + max_len))
     }
 }
 
@@ -57,11 +57,11 @@ fn put_large(server: &mut Server, keys: &[&str]) {
 
 fn read_all(stream: &Stream, piece_bytes: usize) -> io::Result<Vec<WatchResponse>> {
     let cx = Context::from_waker(Waker::noop());
-    let mut all = Vec::new();
+    let mut bytes = Vec::new();
     let mut replies = Vec::new();
     let mut large = None;
     while stream.poll_with_spill(&cx, &HEADER, usize::MAX, &mut replies, &mut large).is_ready() {
-        all.extend(replies.drain(..).map(decoded));
+        bytes.extend(replies.drain(..).map(decoded));
         let Some((mut head, mut events)) = large.take() else { continue };
         let mut encoded = Vec::new();
         while events.remaining() > 0 {
@@ -71,9 +71,9 @@ fn read_all(stream: &Stream, piece_bytes: usize) -> io::Result<Vec<WatchResponse
         }
         head.merge(&encoded[..]).unwrap();
         assert_eq!(head.events.len(), events.count);
-        all.push(head);
+        bytes.push(head);
     }
-    Ok(all)
+    Ok(bytes)
 }
 
 #[test]
@@ -104,7 +104,8 @@ fn a_creation_that_passes_the_reserve_does_not_separate_fragments() {
     put_large(&mut server, &["d", "e", "f"]);
     stream.create(&watch_key("new")).unwrap();
     let responses = read_all(&stream, usize::MAX).unwrap();
-    let seen: Vec<_> = responses.iter().map(|it| (it.watch_id, it.fragment)).collect();
+    let seen: Vec<_> =
+        responses.iter().map(|response| (response.watch_id, response.fragment)).collect();
     assert_eq!(seen[1..], [(0, true), (0, false), (1, false), (0, true), (0, false)]);
 }
 

@@ -30,11 +30,11 @@ fn readers_see_every_revision_while_apply_compaction_and_catch_up_run() {
         scope.spawn(move || {
             while catch_up.wait() {
                 let budget = Budget { watchers: 3, records: 50, bytes: 2_000, sent: 20_000 };
-                let mut more = true;
-                while more {
-                    let round = catch_up.run(&*past, &budget).expect("readable");
+                let mut has_more = true;
+                while has_more {
+                    let round = catch_up.run(&*past, &budget).expect("the store is readable");
                     round.wakes.wake_all();
-                    more = round.more;
+                    has_more = round.more;
                 }
             }
         });
@@ -51,7 +51,7 @@ fn readers_see_every_revision_while_apply_compaction_and_catch_up_run() {
             }
         }
         for reader in readers {
-            reader.join().expect("a reader that saw everything");
+            reader.join().expect("the reader received all events");
         }
         apply.hub.close();
     });
@@ -67,7 +67,7 @@ fn read(apply: &Apply, outbox_bytes: usize) {
         let prev_kv = watch_id.is_multiple_of(2);
         let watch_id = watch_id as i64 + 1;
         let request = WatchCreateRequest { watch_id, prev_kv, ..watch_range("a", "b") };
-        stream.create(&from(start, request)).expect("created");
+        stream.create(&from(start, request)).expect("the watcher is created");
     };
     for (watch_id, next) in next.iter_mut().enumerate() {
         *next = 2.max(apply.past.compact_revision());
@@ -90,7 +90,7 @@ fn read(apply: &Apply, outbox_bytes: usize) {
             }
             for event in &reply.events {
                 let event = mvccpb::Event::decode(event.clone()).expect("an event");
-                assert_eq!(event.kv.expect("kv").mod_revision, next[watcher]);
+                assert_eq!(event.kv.expect("the event has a kv").mod_revision, next[watcher]);
                 next[watcher] += 1;
             }
         }

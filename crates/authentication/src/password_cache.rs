@@ -49,7 +49,7 @@ impl PasswordCache {
     pub(super) fn new() -> Self {
         let key = || {
             let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new());
-            key.expect("the system has random numbers")
+            key.expect("the system's random number generator works")
         };
         Self { key: LazyLock::new(key), state: Arc::default() }
     }
@@ -127,45 +127,45 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn a_password_is_known_until_the_store_changes_or_nobody_logs_in_for_long() {
-        let verified = PasswordCache::new();
-        let right = verified.digest(b"secret", b"hash");
-        assert!(!verified.contains(&right, 0));
-        verified.insert(right, 7);
-        assert!(verified.contains(&right, 7) && !verified.contains(&right, 8));
+        let cache = PasswordCache::new();
+        let correct = cache.digest(b"secret", b"hash");
+        assert!(!cache.contains(&correct, 0));
+        cache.insert(correct, 7);
+        assert!(cache.contains(&correct, 7) && !cache.contains(&correct, 8));
         for (password, hash) in [("Secret", "hash"), ("secret", "hasH"), ("ecret", "hashs")] {
-            let other = verified.digest(password.as_bytes(), hash.as_bytes());
-            assert!(!verified.contains(&other, 7), "{password} {hash}");
+            let other = cache.digest(password.as_bytes(), hash.as_bytes());
+            assert!(!cache.contains(&other, 7), "{password} {hash}");
         }
         for _ in 0..3 {
             tokio::time::advance(TTL - Duration::from_secs(1)).await;
-            assert!(verified.contains(&right, 7), "each login gives it more time");
+            assert!(cache.contains(&correct, 7), "each login extends the cache entry's lifetime");
         }
         tokio::time::advance(TTL).await;
-        assert!(!verified.contains(&right, 7));
+        assert!(!cache.contains(&correct, 7));
     }
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn nothing_stays_in_memory_when_its_time_is_over_or_the_store_has_changed() {
-        let verified = PasswordCache::new();
-        let left = || verified.state.lock().expires_at.len();
-        let digest = verified.digest(b"secret", b"hash");
+        let cache = PasswordCache::new();
+        let cached_count = || cache.state.lock().expires_at.len();
+        let digest = cache.digest(b"secret", b"hash");
         for revision in [7, 8] {
-            verified.insert(digest, revision);
-            assert_eq!(left(), 1);
+            cache.insert(digest, revision);
+            assert_eq!(cached_count(), 1);
             tokio::time::sleep(TTL * 2).await;
-            assert_eq!(left(), 0);
+            assert_eq!(cached_count(), 0);
         }
-        verified.insert(digest, 8);
-        verified.invalidate(9);
-        assert_eq!(left(), 0);
+        cache.insert(digest, 8);
+        cache.invalidate(9);
+        assert_eq!(cached_count(), 0);
         // Simulate a password check that started before the change.
-        verified.insert(digest, 8);
-        assert_eq!(left(), 0);
+        cache.insert(digest, 8);
+        assert_eq!(cached_count(), 0);
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn another_process_has_another_key() {
-        let digest = |verified: PasswordCache| verified.digest(b"secret", b"hash");
+        let digest = |cache: PasswordCache| cache.digest(b"secret", b"hash");
         assert_ne!(digest(PasswordCache::new()), digest(PasswordCache::new()));
     }
 }
