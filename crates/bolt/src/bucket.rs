@@ -178,7 +178,7 @@ impl<'d, S: Source> Entries<'d, S> {
             let at = step.visited;
             step.visited += 1;
             if step.node.is_leaf() {
-                let node = &self.path.last().expect("it was there").node;
+                let node = &self.path.last().expect("the cursor's path is not empty").node;
                 let key = node.key(at);
                 let value = node.value(at);
                 return Ok(Some(Entry { key, value, is_bucket: node.is_bucket(at) }));

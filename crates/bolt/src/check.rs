@@ -105,17 +105,17 @@ impl<S: Source> Checker<'_, S> {
         if count > space {
             return Err(Error::damaged(first, format!("has no room for {count} free pages")));
         }
-        let mut left = count as usize * 8;
+        let mut remaining = count as usize * 8;
         let mut offset = self.database.offset(first) + skip;
-        let mut chunk = vec![0; left.min(CHUNK_BYTES)];
-        while left > 0 {
-            let take = left.min(CHUNK_BYTES);
-            self.database.source().read_at(&mut chunk[..take], offset)?;
-            for at in (0..take).step_by(8) {
+        let mut chunk = vec![0; remaining.min(CHUNK_BYTES)];
+        while remaining > 0 {
+            let chunk_len = remaining.min(CHUNK_BYTES);
+            self.database.source().read_at(&mut chunk[..chunk_len], offset)?;
+            for at in (0..chunk_len).step_by(8) {
                 self.used.mark(u64_at(&chunk, at), 1)?;
             }
-            left -= take;
-            offset += take as u64;
+            remaining -= chunk_len;
+            offset += chunk_len as u64;
         }
         Ok(())
     }

@@ -73,7 +73,7 @@ fn format_go_bytes(bytes: &[u8]) -> String {
 }
 
 impl Error {
-    pub(crate) fn damaged(page: u64, what: impl Into<String>) -> Self {
-        Self::Damaged { page, what: what.into() }
+    pub(crate) fn damaged(page: u64, reason: impl Into<String>) -> Self {
+        Self::Damaged { page, what: reason.into() }
     }
 }

@@ -115,8 +115,8 @@ mod tests {
             assert_eq!(Revision::parse(revision.encode(&mut buffer)), Some(revision));
         }
         assert_eq!(&buffer[..10], b"\0\0\0\0\0\0\x01\x02_\0");
-        for wrong in [&buffer[..16], b"", &[0; 17], &[b'_'; 19]] {
-            assert_eq!(Revision::parse(wrong), None);
+        for invalid in [&buffer[..16], b"", &[0; 17], &[b'_'; 19]] {
+            assert_eq!(Revision::parse(invalid), None);
         }
     }
 }

@@ -54,11 +54,11 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 /// Returns the `N` bytes at `at`, or zeros if they are out of bounds. Callers check the length beforehand.
 fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    let mut found = [0; N];
+    let mut array = [0; N];
     if let Some(part) = bytes.get(at..).and_then(|rest| rest.get(..N)) {
-        found.copy_from_slice(part);
+        array.copy_from_slice(part);
     }
-    found
+    array
 }
 
 /// The first bytes of a page.
@@ -160,7 +160,7 @@ mod tests {
         let meta = Meta { page_size: 4096, root: 7, freelist: 3, pages: 9, transaction: 4 };
         let mut page = Vec::new();
         meta.write(1, &mut page);
-        assert_eq!(Meta::read(&page).expect("just written"), meta);
+        assert_eq!(Meta::read(&page).expect("the meta page was just written"), meta);
         for bit in HEADER_BYTES * 8..page.len() * 8 {
             let mut damaged = page.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);

@@ -90,19 +90,24 @@ impl Node {
     /// The key range of a child lies within its parent's, and the ranges of siblings are disjoint. No page can
     /// therefore be visited twice, so every traversal terminates.
     pub(crate) fn check_order(&self, lower: Option<&[u8]>, upper: Option<&[u8]>) -> Result<()> {
-        let wrong = |at, what| Err(Error::damaged(self.page, format!("key {at} is {what}")));
+        let damaged =
+            |at, problem| Err(Error::damaged(self.page, format!("key {at} is {problem}")));
         let mut before = None;
         for at in 0..self.count {
             let key = self.key(at);
             match (before, lower) {
-                (Some(before), _) if key <= before => return wrong(at, "not above the one before"),
-                (None, Some(lower)) if key < lower => return wrong(at, "below that of its parent"),
+                (Some(before), _) if key <= before => {
+                    return damaged(at, "not above the one before");
+                }
+                (None, Some(lower)) if key < lower => {
+                    return damaged(at, "below that of its parent");
+                }
                 _ => before = Some(key),
             }
         }
         match (before, upper) {
             (Some(last), Some(upper)) if last >= upper => {
-                wrong(self.count - 1, "not below the parent's next")
+                damaged(self.count - 1, "not below the parent's next")
             }
             _ => Ok(()),
         }

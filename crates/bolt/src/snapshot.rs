@@ -71,9 +71,9 @@ impl<W> HashingWriter<W> {
 
 impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = self.out.write(bytes)?;
-        self.hash.update(&bytes[..taken]);
-        Ok(taken)
+        let written = self.out.write(bytes)?;
+        self.hash.update(&bytes[..written]);
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -90,17 +90,17 @@ pub fn verify(file: &impl Source) -> Result<u64> {
     if !has_hash(length) {
         return Err(Error::MissingHash);
     }
-    let database = length - HASH_BYTES as u64;
+    let database_len = length - HASH_BYTES as u64;
     let mut expected = [0; HASH_BYTES];
-    file.read_at(&mut expected, database)?;
+    file.read_at(&mut expected, database_len)?;
     let mut hashed = HashingWriter::new(io::sink());
-    let reader = Reader { file, offset: 0, end: database };
+    let reader = Reader { file, offset: 0, end: database_len };
     io::copy(&mut BufReader::with_capacity(CHUNK_BYTES, reader), &mut hashed)?;
     let (_, found) = hashed.finish();
     if found != expected {
         return Err(Error::OtherHash { expected, found });
     }
-    Ok(database)
+    Ok(database_len)
 }
 
 struct Reader<'f, S> {
@@ -111,11 +111,11 @@ struct Reader<'f, S> {
 
 impl<S: Source> Read for Reader<'_, S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
-        let take = buffer.len().min(left).min(CHUNK_BYTES);
-        self.file.read_at(&mut buffer[..take], self.offset)?;
-        self.offset += take as u64;
-        Ok(take)
+        let remaining = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
+        let chunk_len = buffer.len().min(remaining).min(CHUNK_BYTES);
+        self.file.read_at(&mut buffer[..chunk_len], self.offset)?;
+        self.offset += chunk_len as u64;
+        Ok(chunk_len)
     }
 }
 
@@ -183,11 +183,15 @@ struct LiveKeys {
 impl LiveKeys {
     /// Applies one change, and returns its main revision.
     fn apply_change(&mut self, key: &[u8], value: &[u8]) -> Result<i64> {
-        let row = |what: String| Error::Row { bucket: etcd::KEY.to_owned(), what };
-        let revision = Revision::parse(key)
-            .ok_or_else(|| row(format!("cannot parse revision key: \"{}\"", key.escape_ascii())))?;
+        let row_error = |what: String| Error::Row { bucket: etcd::KEY.to_owned(), what };
+        let revision = Revision::parse(key).ok_or_else(|| {
+            row_error(format!("cannot parse revision key: \"{}\"", key.escape_ascii()))
+        })?;
         let record = KeyValue::decode(value).map_err(|error| {
-            row(format!("cannot unmarshal value, key: \"{}\" err: {error}", key.escape_ascii()))
+            row_error(format!(
+                "cannot unmarshal value, key: \"{}\" err: {error}",
+                key.escape_ascii()
+            ))
         })?;
         let hash = [0, 1].map(|nth: usize| self.hashers[nth].hash_one(&record.key));
         if revision.tombstone {

@@ -95,9 +95,9 @@ impl Node {
     /// Returns whether an element with these key and value lengths should be added to this leaf.
     const fn accepts(&self, key: usize, value: usize) -> bool {
         let pages = self.length.div_ceil(PAGE_SIZE);
-        let empty = pages * PAGE_SIZE - self.length;
-        let wasteful = pages < LEAF_PAGES_MAX && empty * SLACK_DIVISOR > pages * PAGE_SIZE;
-        ELEMENT_BYTES + key + value <= empty || wasteful
+        let unused = pages * PAGE_SIZE - self.length;
+        let is_wasteful = pages < LEAF_PAGES_MAX && unused * SLACK_DIVISOR > pages * PAGE_SIZE;
+        ELEMENT_BYTES + key + value <= unused || is_wasteful
     }
 
     fn push(&mut self, element: Element, key: &[u8], value: &[u8]) {
@@ -125,8 +125,8 @@ impl Node {
         let count = self.elements.len();
         Header { id, flags, count: count as u16, overflow }.write(out);
         let mut data_at = HEADER_BYTES + count * ELEMENT_BYTES;
-        for (place, element) in self.elements.iter().enumerate() {
-            let position = (data_at - (HEADER_BYTES + place * ELEMENT_BYTES)) as u32;
+        for (index, element) in self.elements.iter().enumerate() {
+            let position = (data_at - (HEADER_BYTES + index * ELEMENT_BYTES)) as u32;
             let numbers = if self.leaf {
                 [element.flags, position, element.key as u32, element.value as u32]
             } else {
@@ -146,12 +146,12 @@ pub(crate) struct Tree {
     /// The current node of each level, starting with the leaf.
     levels: Vec<Node>,
     /// Whether the tree still consists of a single leaf, which has not been written yet.
-    one_leaf: bool,
+    is_single_leaf: bool,
 }
 
 impl Tree {
     pub(crate) fn new() -> Self {
-        Self { levels: vec![Node::new(true)], one_leaf: true }
+        Self { levels: vec![Node::new(true)], is_single_leaf: true }
     }
 
     /// Appends an element. Its key must be greater than all previous keys.
@@ -167,15 +167,15 @@ impl Tree {
             self.spill_leaf(pages)?;
         }
         let element = Element { flags, key: key.len(), value: value.len(), child: 0 };
-        let kept = if pages.measuring { &[][..] } else { value };
-        self.levels[0].push(element, key, kept);
+        let stored_value = if pages.measuring { &[][..] } else { value };
+        self.levels[0].push(element, key, stored_value);
         Ok(())
     }
 
     /// Encodes the tree as an inline page if it fits in bbolt's limit of a quarter of a page.
     pub(crate) fn inline(&self) -> Option<Vec<u8>> {
         let leaf = &self.levels[0];
-        if !self.one_leaf || leaf.length() > PAGE_SIZE / 4 {
+        if !self.is_single_leaf || leaf.length() > PAGE_SIZE / 4 {
             return None;
         }
         let mut bytes = Vec::with_capacity(leaf.length());
@@ -200,7 +200,7 @@ impl Tree {
     }
 
     fn spill_leaf<W: Write>(&mut self, pages: &mut PageWriter<W>) -> io::Result<()> {
-        self.one_leaf = false;
+        self.is_single_leaf = false;
         let id = pages.write(&self.levels[0])?;
         let key = self.levels[0].first_key().to_vec();
         self.levels[0].clear();
@@ -221,7 +221,7 @@ impl Tree {
         }
         let node = &mut self.levels[level];
         if node.elements.len() > CHILDREN_MIN && !node.has_space(key.len()) {
-            let (last, last_key) = node.pop().expect("it has children");
+            let (last, last_key) = node.pop().expect("a full branch node has children");
             let id = pages.write(node)?;
             let first = node.first_key().to_vec();
             node.clear();

@@ -24,7 +24,10 @@ fn fuzzed_files_are_read_or_refused() {
         };
         let checked = database.check();
         let read = contents_of(&database);
-        assert!(checked.is_err() || read.is_ok(), "what passes the check can be read: {read:?}");
+        assert!(
+            checked.is_err() || read.is_ok(),
+            "a database that passes the check is readable: {read:?}"
+        );
         let status = snapshot::status(&database).is_ok();
         match read {
             Ok(contents) => shape(&[contents.len(), usize::from(verified), usize::from(status)]),

@@ -41,15 +41,16 @@ mod tests {
     fn disk(directories: &[&str]) -> SimDisk {
         let disk = SimDisk::new();
         for directory in directories.iter().chain(&["/data/default/member/snap"]) {
-            disk.create_dir(Path::new(directory)).expect("a working disk");
+            disk.create_dir(Path::new(directory)).expect("the disk works");
         }
-        disk.put(Path::new("/data/default/member/snap/db"), b"").expect("the folder is there");
+        disk.put(Path::new("/data/default/member/snap/db"), b"").expect("the directory exists");
         disk
     }
 
     #[test]
     fn a_store_in_a_folder_of_an_empty_data_directory_is_named() {
-        let refused = check(&disk(&["/data/backups"]), Path::new("/data")).expect_err("data");
+        let refused = check(&disk(&["/data/backups"]), Path::new("/data"))
+            .expect_err("a subdirectory contains data");
         assert!(refused.to_string().contains("--data-dir=/data/default"), "{refused}");
     }
 
@@ -58,6 +59,7 @@ mod tests {
         for dir in ["/data/default", "/data/new", "/other"] {
             check(&disk(&[]), Path::new(dir)).expect(dir);
         }
-        check(&disk(&["/data/member"]), Path::new("/data")).expect("it has a member of its own");
+        check(&disk(&["/data/member"]), Path::new("/data"))
+            .expect("the directory has its own member directory");
     }
 }

@@ -30,23 +30,23 @@ const MOVING_IN: &str = "member.moving-in";
 #[derive(Debug)]
 pub struct Exchange {
     data_dir: PathBuf,
-    own: Paths,
+    live: Paths,
     snap: PathBuf,
     staged: Paths,
 }
 
 impl Exchange {
     pub fn new(data_dir: &Path) -> Self {
-        let own = Paths::below(data_dir, None);
-        let snap = own.member.join("snap");
-        let staged = Paths::inside(snap.join("snap.restore"), Some(own.wal.join("wal.restore")));
-        Self { data_dir: data_dir.to_owned(), own, snap, staged }
+        let live = Paths::below(data_dir, None);
+        let snap = live.member.join("snap");
+        let staged = Paths::inside(snap.join("snap.restore"), Some(live.wal.join("wal.restore")));
+        Self { data_dir: data_dir.to_owned(), live, snap, staged }
     }
 
     /// Returns whether renaming `member` would move a symlink or a mount point.
     pub(crate) fn is_needed(&self) -> bool {
-        let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-        [&self.own.member, &self.own.wal, &self.snap].into_iter().any(|dir| {
+        let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+        [&self.live.member, &self.live.wal, &self.snap].into_iter().any(|dir| {
             dir.is_symlink() || device(dir) != device(&self.data_dir) || is_bind_mount(dir)
         })
     }
@@ -58,7 +58,7 @@ impl Exchange {
 
     /// Returns the directories that etched's files are moved to.
     pub(crate) fn backup_dirs(&self) -> [PathBuf; 3] {
-        let Paths { member, wal, .. } = &self.own;
+        let Paths { member, wal, .. } = &self.live;
         [member.join("member.etched"), wal.join("wal.etched"), self.snap.join("snap.etched")]
     }
 
@@ -97,7 +97,7 @@ impl Exchange {
         }
         sync(disk, &self.data_dir)?;
         let staged_snap = self.staged.member.join("snap");
-        move_files(disk, &self.staged.wal, &self.own.wal, |_| true)?;
+        move_files(disk, &self.staged.wal, &self.live.wal, |_| true)?;
         move_files(disk, &staged_snap, &self.snap, |name| name != "db")?;
         // On an SMB share, a rename onto an open file fails and deletes that file.
         drop(source);
@@ -110,23 +110,23 @@ impl Exchange {
     /// Moves etched's files to the backup directories. Files of other programs in a linked directory are left in place.
     fn move_out(&self, disk: &PinnedDisk) -> Result<(), ExportError> {
         let [member, wal, snap] = self.backup_dirs();
-        move_files(disk, &self.own.member, &member, |_| true)?;
-        move_files(disk, &self.own.wal, &wal, |name| {
+        move_files(disk, &self.live.member, &member, |_| true)?;
+        move_files(disk, &self.live.wal, &wal, |name| {
             name.contains(".wal") || name.starts_with("lost-entries") || name == "0.tmp"
         })?;
         move_files(disk, &self.snap, &snap, |name| {
             name.starts_with("db.") || name.contains(".snap")
         })?;
-        let store = &self.own.store;
-        let kept = snap.join("db");
-        if kept.try_exists().map_err(io_error("stat", &kept))? {
-            disk.remove(&kept).map_err(io_error("remove", &kept))?;
+        let store = &self.live.store;
+        let backup = snap.join("db");
+        if backup.try_exists().map_err(io_error("stat", &backup))? {
+            disk.remove(&backup).map_err(io_error("remove", &backup))?;
         }
-        let linked = disk.link(store, &kept).or_else(|_| {
+        let linked = disk.link(store, &backup).or_else(|_| {
             disk.0.check()?;
-            std::fs::copy(store, &kept).map(drop)
+            std::fs::copy(store, &backup).map(drop)
         });
-        linked.map_err(io_error("link", &kept))?;
+        linked.map_err(io_error("link", &backup))?;
         sync(disk, &snap)
     }
 
@@ -150,14 +150,14 @@ fn move_files(
     disk: &PinnedDisk,
     from: &Path,
     to: &Path,
-    is_wanted: fn(&str) -> bool,
+    should_move: fn(&str) -> bool,
 ) -> Result<(), ExportError> {
     if !from.try_exists().map_err(io_error("stat", from))? {
         return Ok(());
     }
     for name in disk.list(from).map_err(io_error("open", from))? {
         let path = from.join(&name);
-        if is_wanted(&name) && !path.is_dir() {
+        if should_move(&name) && !path.is_dir() {
             disk.rename(&path, &to.join(name)).map_err(io_error("rename", &path))?;
         }
     }
@@ -179,8 +179,8 @@ mod tests {
         for marker in [MOVING_OUT, MOVING_IN] {
             let root = tempfile::tempdir().unwrap();
             let exchange = Exchange::new(root.path());
-            let Exchange { own, staged, .. } = &exchange;
-            let files = [&own.store, &own.wal.join("0.wal"), &staged.store];
+            let Exchange { live, staged, .. } = &exchange;
+            let files = [&live.store, &live.wal.join("0.wal"), &staged.store];
             let fill = || {
                 exchange.backup_dirs().iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
                 for file in files {
@@ -191,8 +191,8 @@ mod tests {
             fill();
             fs::create_dir(root.path().join(marker)).unwrap();
             let disk = PinnedDisk::default();
-            own.pin_all(&disk);
-            fs::rename(&own.member, root.path().join("before")).unwrap();
+            live.pin_all(&disk);
+            fs::rename(&live.member, root.path().join("before")).unwrap();
             fill();
             let error = exchange.finish(&disk, None).unwrap_err().to_string();
             assert!(error.contains("was replaced"), "{error}");

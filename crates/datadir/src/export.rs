@@ -172,7 +172,7 @@ pub(crate) fn io_error(
 /// # Errors
 /// [`ExportError`]. At most an empty directory is left behind.
 pub fn export(plan: &Export, progress: &Arc<Progress>) -> Result<Exported, ExportError> {
-    export_for(Release::OWN, plan, progress).map(|(made, _)| made)
+    export_for(Release::OWN, plan, progress).map(|(exported, _)| exported)
 }
 
 /// Like [`export`], but targets the given etcd release. Also returns whether the exported member has a lower cluster
@@ -187,7 +187,7 @@ pub fn export_for(
 ) -> Result<(Exported, bool), ExportError> {
     check_no_overlap(plan)?;
     let mut source = SourceDirectory::open(plan, release)?;
-    let needs_all = source.lower_versions()?;
+    let is_version_lowered = source.lower_versions()?;
     check_empty(&plan.out_dir)?;
     let ownership = Ownership::new(&Paths::below(&plan.data_dir, None), Some(&plan.out_dir))
         .map_err(io_error("stat", &plan.data_dir))?;
@@ -198,16 +198,17 @@ pub fn export_for(
     let unfinished = Paths::inside(plan.out_dir.join(Restore::UNFINISHED), None);
     let dir = &unfinished.member;
     RealDisk.remove_dir(dir).map_err(io_error("remove", dir))?;
-    let made = source.write(&RealDisk, &unfinished, &ownership, progress).and_then(|made| {
-        publish(&unfinished, &plan.out_dir)?;
-        Ok(made)
-    });
-    if made.is_err() {
+    let exported =
+        source.write(&RealDisk, &unfinished, &ownership, progress).and_then(|exported| {
+            publish(&unfinished, &plan.out_dir)?;
+            Ok(exported)
+        });
+    if exported.is_err() {
         // Ignore a cleanup failure, so that the original error is reported.
         let _ = RealDisk.remove_dir(dir);
     }
     drop(lock);
-    Ok((made?, needs_all))
+    Ok((exported?, is_version_lowered))
 }
 
 /// Restores a snapshot as an etcd data directory for a new cluster that runs `release`. The WAL is always placed in the
@@ -222,26 +223,27 @@ pub fn restore_for(
 ) -> Result<(), ExportError> {
     RealDisk.create_dir(&plan.data_dir).map_err(io_error("mkdir", &plan.data_dir))?;
     let lock = restore::lock_directory(&plan.data_dir)?;
-    let work = plan.data_dir.join(Restore::UNFINISHED);
-    RealDisk.remove_dir(&work).map_err(io_error("remove", &work))?;
-    let own = Export { data_dir: work.join("etched"), wal_dir: None, out_dir: work.join("etcd") };
-    let inner = Restore { data_dir: own.data_dir.clone(), wal_dir: None, ..plan.clone() };
-    let made = restore::restore(&inner, &mut |done, total| progress.set(done, total))
+    let work_dir = plan.data_dir.join(Restore::UNFINISHED);
+    RealDisk.remove_dir(&work_dir).map_err(io_error("remove", &work_dir))?;
+    let export_plan =
+        Export { data_dir: work_dir.join("etched"), wal_dir: None, out_dir: work_dir.join("etcd") };
+    let inner = Restore { data_dir: export_plan.data_dir.clone(), wal_dir: None, ..plan.clone() };
+    let exported = restore::restore(&inner, &mut |done, total| progress.set(done, total))
         .map_err(ExportError::from)
-        .and_then(|()| export_for(release, &own, progress))
-        .and_then(|_| publish(&Paths::below(&own.out_dir, None), &plan.data_dir));
+        .and_then(|()| export_for(release, &export_plan, progress))
+        .and_then(|_| publish(&Paths::below(&export_plan.out_dir, None), &plan.data_dir));
     // Ignore a failure: an earlier error takes precedence, and after a success the leftover is harmless.
-    let _ = RealDisk.remove_dir(&work);
+    let _ = RealDisk.remove_dir(&work_dir);
     drop(lock);
-    made
+    exported
 }
 
 /// Rejects nested source and target directories, because leftovers are deleted from the target.
 fn check_no_overlap(plan: &Export) -> Result<(), ExportError> {
-    let place = |dir: &Path| paths::resolved(dir).map_err(io_error("open", dir));
-    let out = place(&plan.out_dir)?;
+    let resolve = |dir: &Path| paths::resolved(dir).map_err(io_error("open", dir));
+    let out = resolve(&plan.out_dir)?;
     for dir in [Some(&plan.data_dir), plan.wal_dir.as_ref()].into_iter().flatten() {
-        let read = place(dir)?;
+        let read = resolve(dir)?;
         if read.starts_with(&out) || out.starts_with(&read) {
             let dir = dir.clone();
             return Err(ExportError::Overlap { dir, out_dir: plan.out_dir.clone() });
@@ -281,8 +283,8 @@ fn is_store_damage(marker: &Path) -> bool {
 
 /// Creates a directory and any missing parents, and applies `ownership` only to the newly created ones.
 fn create_owned(dir: &Path, ownership: &Ownership) -> Result<(), ExportError> {
-    let place = paths::resolved(dir).map_err(io_error("open", dir))?;
-    let first_new = place.ancestors().take_while(|dir| dir.symlink_metadata().is_err()).last();
+    let resolved = paths::resolved(dir).map_err(io_error("open", dir))?;
+    let first_new = resolved.ancestors().take_while(|dir| dir.symlink_metadata().is_err()).last();
     RealDisk.create_dir(dir).map_err(io_error("mkdir", dir))?;
     first_new.map_or(Ok(()), |new| ownership.apply(new).map_err(io_error("chown", new)))
 }
@@ -316,7 +318,7 @@ pub(crate) struct SourceDirectory {
     /// Keeps the store locked.
     storage: Arc<Storage>,
     view: Arc<View>,
-    found: OpenedState,
+    state: OpenedState,
     mark: SnapshotMark,
     log: Contents,
     /// The members and versions in the store.
@@ -327,12 +329,12 @@ pub(crate) struct SourceDirectory {
 impl SourceDirectory {
     pub(crate) fn open(plan: &Export, release: Release) -> Result<Self, ExportError> {
         let paths = Paths::below(&plan.data_dir, plan.wal_dir.clone());
-        let (storage, found) = Storage::open_read_only(&paths.store, Options::default())?;
+        let (storage, state) = Storage::open_read_only(&paths.store, Options::default())?;
         check_no_marker(&paths)?;
         if !etched_wal::exists(&RealDisk, &paths.wal)? {
             return Err(ExportError::NoLog { dir: paths.wal });
         }
-        let store = found.applied.index;
+        let store = state.applied.index;
         two_logs::check(&RealDisk, &paths, store)?;
         let marks = etched_wal::valid_snapshots(&RealDisk, &paths.wal)?;
         let newest = marks.iter().map(|mark| mark.index).max().unwrap_or_default();
@@ -345,17 +347,17 @@ impl SourceDirectory {
         if store == 0 && log.entries.is_empty() {
             return Err(ExportError::Nothing { dir: plan.data_dir.clone() });
         }
-        let at_store = match store - mark.index {
+        let term_at_store = match store - mark.index {
             0 => Some(mark.term),
-            behind => log.entries.get(behind as usize - 1).map(|entry| entry.term),
+            offset => log.entries.get(offset as usize - 1).map(|entry| entry.term),
         };
-        if at_store != Some(found.applied.term) {
-            return Err(ExportError::Term { index: store, term: found.applied.term });
+        if term_at_store != Some(state.applied.term) {
+            return Err(ExportError::Term { index: store, term: state.applied.term });
         }
         let view = storage.view();
         let cluster = Cluster::restore(|table| Ok::<_, snapshot::Error>(view.rows(table)?))
             .map_err(|error| ExportError::Database(error.to_string()))?;
-        Ok(Self { storage: Arc::new(storage), view, found, mark, log, cluster, release })
+        Ok(Self { storage: Arc::new(storage), view, state, mark, log, cluster, release })
     }
 
     /// Lowers the versions in the WAL entries. Returns whether the exported member gets a lower cluster version than
@@ -368,7 +370,7 @@ impl SourceDirectory {
                 is_lower = true;
             } else if V2Request::from_entry(entry).is_some_and(|old| old.is_client_write()) {
                 // Replace the v2 write with a no-op: this member has no v2 data, and etcd 3.6 would panic on the write.
-                entry.data = request_without_effect();
+                entry.data = no_op_request();
             }
         }
         if is_lower && !self.unapplied_entries().is_empty() {
@@ -376,9 +378,9 @@ impl SourceDirectory {
                 .map_err(|error| ExportError::Database(error.to_string()))?;
         }
         let mut cluster = self.cluster.clone();
-        let followed =
+        let conf_changes =
             cluster.apply_conf_changes(self.unapplied_entries(), takeover::LEARNERS_UNKNOWN);
-        Ok(is_lower && (followed.is_err() || cluster.members.len() > 1))
+        Ok(is_lower && (conf_changes.is_err() || cluster.members.len() > 1))
     }
 
     /// Finds the unapplied requests that etched would reject, and replaces them with no-ops, because an older etcd
@@ -386,9 +388,9 @@ impl SourceDirectory {
     fn drop_refused_requests(&mut self) -> Result<(), StartError> {
         let loaded = LoadedStore::read(OFFLINE_LEASE_OPTIONS, &self.storage, None)?;
         let (mut applier, _) = loaded.into_offline_applier();
-        let later =
-            self.log.entries.iter_mut().filter(|entry| entry.index > self.found.applied.index);
-        for entry in later.filter(|entry| entry.kind == EntryKind::Normal) {
+        let unapplied =
+            self.log.entries.iter_mut().filter(|entry| entry.index > self.state.applied.index);
+        for entry in unapplied.filter(|entry| entry.kind == EntryKind::Normal) {
             let is_refused = with_decoded(entry, |decoded| {
                 let Some(DecodedEntry { request: Some(request), caller, .. }) = decoded else {
                     return Ok(false);
@@ -399,7 +401,7 @@ impl SourceDirectory {
                 Ok(applied.response.is_err() && applier.revision() == before)
             });
             match is_refused {
-                Ok(true) => entry.data = request_without_effect(),
+                Ok(true) => entry.data = no_op_request(),
                 Ok(false) => {}
                 // An entry that is fatal to etched must not block the rollback to etcd.
                 Err(_) => break,
@@ -416,7 +418,7 @@ impl SourceDirectory {
         ownership: &Ownership,
         progress: &Progress,
     ) -> Result<Exported, ExportError> {
-        let snap = to.store.parent().expect("the store lies in a folder");
+        let snap = to.store.parent().expect("the store's path has a parent directory");
         for dir in [&*to.member, snap] {
             disk.create_new_dir(dir).map_err(io_error("mkdir", dir))?;
         }
@@ -454,14 +456,14 @@ impl SourceDirectory {
         let mut written = Ok(());
         let result = &mut written;
         let file = &file;
-        let made = snapshot::database_for(self.release, &self.view, &|| true, |size| {
+        let built = snapshot::database_for(self.release, &self.view, &|| true, |size| {
             progress.set(0, size);
             let mut offset = 0;
             move |part: Vec<u8>| {
-                let done = file.write_at(offset, &part);
+                let write_result = file.write_at(offset, &part);
                 offset += part.len() as u64;
                 progress.set(offset, size);
-                done.map_err(|error| {
+                write_result.map_err(|error| {
                     let kind = error.kind();
                     *result = Err(error);
                     kind.into()
@@ -470,20 +472,20 @@ impl SourceDirectory {
         });
         // Report the I/O error first, because it includes the path.
         written.map_err(io_error("write", path))?;
-        made.map_err(|error| ExportError::Database(error.to_string()))?;
+        built.map_err(|error| ExportError::Database(error.to_string()))?;
         file.sync_data().map_err(io_error("sync", path))
     }
 
     /// Writes a log that begins at the store's index, with all later entries.
     fn write_log(&self, disk: &impl Disk, dir: &Path) -> Result<(), ExportError> {
-        let Self { found, log, .. } = self;
-        let index = found.applied.index;
-        let term = found.applied.term;
+        let Self { state, log, .. } = self;
+        let index = state.applied.index;
+        let term = state.applied.term;
         let options = etched_wal::Options::default();
         let mut wal = Wal::create(disk.clone(), dir, &log.metadata, &options)?;
         // If the store has no checkpoint, the log contains all entries and needs no snapshot mark.
         if index > 0 {
-            wal.save_snapshot(&SnapshotMark { index, term, conf_state: found.conf_state.clone() })?;
+            wal.save_snapshot(&SnapshotMark { index, term, conf_state: state.conf_state.clone() })?;
         }
         for batch in batches(self.unapplied_entries()) {
             wal.save(None, batch, true)?;
@@ -498,14 +500,14 @@ impl SourceDirectory {
 
     /// The entries after the store's index.
     fn unapplied_entries(&self) -> &[Entry] {
-        let known = self.found.applied.index - self.mark.index;
-        self.log.entries.get(known as usize..).unwrap_or_default()
+        let applied_count = self.state.applied.index - self.mark.index;
+        self.log.entries.get(applied_count as usize..).unwrap_or_default()
     }
 }
 
 /// Returns an alarm query, which serves as a no-op. An empty entry is unsuitable, because etcd would interpret it as
 /// the start of a new term.
-fn request_without_effect() -> Bytes {
+fn no_op_request() -> Bytes {
     encode_message(0, RequestKind::Alarm, &AlarmRequest::default())
 }
 
@@ -513,12 +515,12 @@ fn request_without_effect() -> Bytes {
 fn batches(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
-        let fits = entries.iter().take_while(|entry| {
+        let fitting = entries.iter().take_while(|entry| {
             let fits = bytes < BATCH_BYTES;
             bytes += entry.data.len();
             fits
         });
-        let (batch, rest) = entries.split_at(fits.count());
+        let (batch, rest) = entries.split_at(fitting.count());
         entries = rest;
         (!batch.is_empty()).then_some(batch)
     })
@@ -544,8 +546,8 @@ mod tests {
             entry(5, 2),
         ];
         let indexes = |batch: &[Entry]| batch.iter().map(|entry| entry.index).collect::<Vec<_>>();
-        let found: Vec<_> = batches(&entries).map(indexes).collect();
-        assert_eq!(found, [vec![1, 2], vec![3], vec![4, 5]]);
+        let actual: Vec<_> = batches(&entries).map(indexes).collect();
+        assert_eq!(actual, [vec![1, 2], vec![3], vec![4, 5]]);
         assert_eq!(batches(&[]).count(), 0);
     }
 }

@@ -125,9 +125,9 @@ struct CommitWriter<'scope> {
 impl<'scope> CommitWriter<'scope> {
     /// Starts the writer thread, which exits at its first error. Returns `None` if the thread cannot be spawned.
     fn start(scope: &'scope Scope<'scope, '_>, storage: &'scope Storage) -> Option<Self> {
-        let (commits, waiting) = sync_channel(1);
+        let (commits, receiver) = sync_channel(1);
         let write = move || {
-            waiting
+            receiver
                 .iter()
                 .try_for_each(|(commit, durability)| storage.commit_encoded(&commit, durability))
         };
@@ -265,15 +265,16 @@ impl Import<'_, '_> {
     }
 
     fn record(&mut self, key: &[u8], value: Bytes) -> Result<(), ImportError> {
-        let wrong = |what: &str| etched_bolt::Error::Row {
+        let row_error = |what: &str| etched_bolt::Error::Row {
             bucket: etcd::KEY.to_owned(),
             what: format!("{what} \"{}\"", key.escape_ascii()),
         };
-        let revision = Revision::parse(key).ok_or_else(|| wrong("cannot parse revision key:"))?;
+        let revision =
+            Revision::parse(key).ok_or_else(|| row_error("cannot parse revision key:"))?;
         let at = etched_mvcc::Revision { main: revision.main, sub: revision.sub };
         let bytes = key.len() + value.len();
         let record = Record { tombstone: revision.tombstone, bytes: value };
-        self.push(at, record).map_err(|error| wrong(&format!("{error}, key:")))?;
+        self.push(at, record).map_err(|error| row_error(&format!("{error}, key:")))?;
         self.last_revision = revision.main;
         self.commit_if_full(bytes)
     }
@@ -288,17 +289,19 @@ impl Import<'_, '_> {
         Ok(())
     }
 
-    /// Advances the revision by `by` with an empty record, and marks all revisions up to that record as compacted.
+    /// Advances the revision by `amount` with an empty record, and marks all revisions up to that record as compacted.
     ///
     /// # Errors
     /// [`ImportError::Revision`].
-    pub fn bump(&mut self, by: u64) -> Result<(), ImportError> {
-        let wrong = ImportError::Revision { latest: self.last_revision, bump: by };
-        let main = self.last_revision.checked_add_unsigned(by);
-        let Some(main) = main.filter(|main| *main <= REVISION_MAX) else { return Err(wrong) };
+    pub fn bump(&mut self, amount: u64) -> Result<(), ImportError> {
+        let out_of_range = ImportError::Revision { latest: self.last_revision, bump: amount };
+        let main = self.last_revision.checked_add_unsigned(amount);
+        let Some(main) = main.filter(|main| *main <= REVISION_MAX) else {
+            return Err(out_of_range);
+        };
         let record = Record { tombstone: false, bytes: Bytes::new() };
         let pushed = self.push(etched_mvcc::Revision::start_of(main), record);
-        pushed.map_err(|_| wrong)?;
+        pushed.map_err(|_| out_of_range)?;
         let mut buffer = [0; Revision::BYTES_MAX];
         let tombstone = false;
         let compacted = Revision { main, sub: 0, tombstone }.encode(&mut buffer).to_vec();
@@ -329,7 +332,7 @@ impl Import<'_, '_> {
     fn join_writer(&mut self) -> Result<(), ImportError> {
         let Some(CommitWriter { commits, thread }) = self.writer.take() else { return Ok(()) };
         drop(commits);
-        Ok(thread.join().expect("writing does not panic")?)
+        Ok(thread.join().expect("the writer thread does not panic")?)
     }
 }
 
@@ -352,19 +355,19 @@ mod tests {
     #[test]
     fn a_cluster_version_is_lowered_only_when_it_is_above_this_servers() {
         assert_eq!(clamp_version("3.8.0".into()), "3.7.0");
-        for stays in ["3.7.0", "3.6.0", "3.9.0", "none"] {
-            assert_eq!(clamp_version(stays.into()), stays);
+        for unchanged in ["3.7.0", "3.6.0", "3.9.0", "none"] {
+            assert_eq!(clamp_version(unchanged.into()), unchanged);
         }
     }
 
     #[test]
     fn a_commit_is_bounded_by_its_bytes_and_by_its_rows() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let FillLimits { commit_bytes, commit_rows, .. } = FillLimits::SMALL;
         let options = Options { fill: FillLimits::SMALL, ..Options::default() };
         let (storage, _) =
             Storage::open(&directory.path().join("db"), options).expect("a new file");
-        let filled = fill(Some(&storage), Members::Replaced, &mut None, &mut |_| (), |importer| {
+        let result = fill(Some(&storage), Members::Replaced, &mut None, &mut |_| (), |importer| {
             for number in 0..commit_rows as u64 + 10 {
                 importer.row(Table::Lease, &number.to_be_bytes(), Bytes::new())?;
                 assert!(importer.commit.rows.len() < commit_rows);
@@ -374,7 +377,7 @@ mod tests {
             assert_eq!(importer.commit.rows.len(), 0);
             Ok(())
         });
-        filled.expect("there is room");
+        result.expect("the import succeeds");
         let counts = *storage.view().counts();
         assert_eq!(counts.rows_in(Table::Lease), commit_rows as u64 + 10);
         assert_eq!(counts.rows_in(Table::Alarm), 1);
@@ -382,17 +385,17 @@ mod tests {
 
     #[test]
     fn an_index_that_becomes_too_large_is_dropped_but_the_import_continues() {
-        let usual = FillLimits::SMALL.index_bytes;
-        for (records, most, stays) in
-            [(3, usual, true), (1000, usual, false), (1000, 1 << 20, true)]
+        let default_limit = FillLimits::SMALL.index_bytes;
+        for (records, max_bytes, keeps_index) in
+            [(3, default_limit, true), (1000, default_limit, false), (1000, 1 << 20, true)]
         {
-            let directory = tempfile::tempdir().expect("a folder");
+            let directory = tempfile::tempdir().expect("a temporary directory");
             let opened = Storage::open(&directory.path().join("db"), options());
             let (storage, _) = opened.expect("a new file");
             let mut indexing = Some(IndexLoader::default());
-            let filled =
+            let result =
                 fill(Some(&storage), Members::Replaced, &mut indexing, &mut |_| (), |importer| {
-                    importer.limits.index_bytes = most;
+                    importer.limits.index_bytes = max_bytes;
                     for main in 2..2 + records as i64 {
                         let at = etched_mvcc::Revision::start_of(main);
                         let record = Record { tombstone: false, bytes: Bytes::new() };
@@ -400,8 +403,8 @@ mod tests {
                     }
                     importer.commit(Durability::Checkpoint)
                 });
-            filled.expect("there is room");
-            assert_eq!(indexing.map(|it| it.records()), stays.then_some(records));
+            result.expect("the import succeeds");
+            assert_eq!(indexing.map(|loader| loader.records()), keeps_index.then_some(records));
             assert_eq!(storage.view().counts().records, records);
         }
     }

@@ -25,9 +25,9 @@ use crate::progress::Progress;
 use crate::release::Release;
 use crate::restore::{Restore, lock_directory};
 
-const LEAVING: &str = "member.leaving";
+const LEAVING_DIR: &str = "member.leaving";
 /// The subdirectory of the data directory that etched's files are moved to.
-const KEPT: &str = "member.etched";
+const BACKUP_DIR: &str = "member.etched";
 
 /// The outcome of an in-place conversion.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub fn convert(
     let _lock = lock_directory(data_dir)?;
     let outer = PinnedDisk::default();
     outer.0.pin(data_dir);
-    let own = Paths::below(data_dir, None);
+    let paths = Paths::below(data_dir, None);
     let exchange = Exchange::new(data_dir);
     let finish_exchange = |disk: &PinnedDisk, source| {
         exchange.finish(disk, source)?;
@@ -66,12 +66,12 @@ pub fn convert(
         return finish_exchange(&pin_member(data_dir), None);
     }
     let new = data_dir.join(Restore::UNFINISHED);
-    let leaving = data_dir.join(LEAVING);
-    let kept = data_dir.join(KEPT);
-    etched_storage::undo_interrupted_replacement(&own.store)
-        .map_err(io_error("open", &own.store))?;
-    let is_etched = exists(&own.store)?
-        && Offline::is_store(&own.store).map_err(io_error("open", &own.store))?;
+    let leaving_dir = data_dir.join(LEAVING_DIR);
+    let backup_dir = data_dir.join(BACKUP_DIR);
+    etched_storage::undo_interrupted_replacement(&paths.store)
+        .map_err(io_error("open", &paths.store))?;
+    let is_etched = exists(&paths.store)?
+        && Offline::is_store(&paths.store).map_err(io_error("open", &paths.store))?;
     if is_etched {
         let disk = pin_member(data_dir);
         let plan = Export { data_dir: data_dir.into(), wal_dir: None, out_dir: data_dir.into() };
@@ -79,10 +79,10 @@ pub fn convert(
         if source.lower_versions()? && !all_stopped {
             return Ok(InPlaceOutcome::NeedsAllStopped);
         }
-        for dir in [&leaving, &new] {
+        for dir in [&leaving_dir, &new] {
             disk.remove_dir(dir).map_err(io_error("remove", dir))?;
         }
-        let ownership = Ownership::new(&own, None).map_err(io_error("stat", &own.store))?;
+        let ownership = Ownership::new(&paths, None).map_err(io_error("stat", &paths.store))?;
         if exchange.is_needed() {
             exchange.prepare(&disk, &source, &ownership, progress)?;
             return finish_exchange(&disk, Some(source));
@@ -91,7 +91,7 @@ pub fn convert(
         let written = written.and_then(|_| {
             let sync = |dir| disk.sync_dir(dir).map_err(io_error("sync", dir));
             [&new, data_dir].into_iter().try_for_each(sync)?;
-            disk.0.check().map_err(|displaced| io_error("rename", &own.member)(displaced.into()))
+            disk.0.check().map_err(|displaced| io_error("rename", &paths.member)(displaced.into()))
         });
         // Close the files first, because an SMB share cannot rename a directory that contains open files. A pinned
         // directory is open too.
@@ -101,16 +101,17 @@ pub fn convert(
             let _ = outer.remove_dir(&new);
             return Err(error);
         }
-        rename(&outer, data_dir, &own.member, &leaving)?;
-    } else if !exists(&leaving)? {
+        rename(&outer, data_dir, &paths.member, &leaving_dir)?;
+    } else if !exists(&leaving_dir)? {
         return Ok(InPlaceOutcome::NotNeeded);
     }
     // This fails if etcd was started too early and has created an empty `member` directory.
-    if exists(&new)? || !exists(&own.member)? {
-        rename(&outer, data_dir, &new, &own.member)?;
+    if exists(&new)? || !exists(&paths.member)? {
+        rename(&outer, data_dir, &new, &paths.member)?;
     }
-    outer.remove_dir(&kept).map_err(io_error("remove", &kept))?;
-    rename(&outer, data_dir, &leaving, &kept).map(|()| InPlaceOutcome::Converted(vec![kept]))
+    outer.remove_dir(&backup_dir).map_err(io_error("remove", &backup_dir))?;
+    rename(&outer, data_dir, &leaving_dir, &backup_dir)
+        .map(|()| InPlaceOutcome::Converted(vec![backup_dir]))
 }
 
 /// Returns a disk that changes nothing once the data directory or the member's data has been replaced.

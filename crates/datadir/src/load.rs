@@ -102,24 +102,16 @@ impl LoadedStore {
         open: impl FnOnce(CompactState) -> Result<(Store, Vec<Attachment>), etched_mvcc::Error>,
     ) -> Result<Self, StartError> {
         let compact = compact_rows(&rows(Table::Meta)?)?;
-        let unswept = compact.scheduled.filter(|floor| Some(*floor) != compact.finished);
+        let pending_compaction = compact.scheduled.filter(|floor| Some(*floor) != compact.finished);
         let (store, attachments) = open(compact)?;
         let cluster = Cluster::restore(rows)?;
         let auth = rows(Table::Auth)?;
-        let names = rows(Table::AuthUsers)?;
+        let user_rows = rows(Table::AuthUsers)?;
         let roles = rows(Table::AuthRoles)?;
-        let users = etched_auth_store::Store::restore(auth, names, roles)?;
+        let users = etched_auth_store::Store::restore(auth, user_rows, roles)?;
         let version = check_version(&cluster)?;
         let lessor = Lessor::restore(leases, rows(Table::Lease)?)?;
-        Ok(Self {
-            store,
-            attachments,
-            pending_compaction: unswept,
-            cluster,
-            version,
-            lessor,
-            users,
-        })
+        Ok(Self { store, attachments, pending_compaction, cluster, version, lessor, users })
     }
 
     /// Returns an applier that needs no running member, and the state that it modifies.
@@ -133,8 +125,8 @@ impl LoadedStore {
         let state = ReplicatedState::offline(self.store.reader(), self.lessor, users, self.cluster);
         // Allow any number of learners, because a limit below the original server's limit would drop learners.
         let options = applier::Options { persists_checkpoints: false, max_learners: usize::MAX };
-        let unswept = self.pending_compaction;
-        (Applier::new(self.store, state.clone(), options, unswept, first_rows), state)
+        let pending_compaction = self.pending_compaction;
+        (Applier::new(self.store, state.clone(), options, pending_compaction, first_rows), state)
     }
 
     /// Revision of the last write.

@@ -42,8 +42,8 @@ impl Offline {
     ) -> Result<KvHash, StartError> {
         // Open the file read-only: it may be a copy that must not change, and another file in the same directory could
         // be mistaken for an unfinished copy of it.
-        let (storage, found) = self.open(file, Storage::open_read_only)?;
-        progress.set(0, 2 * found.counts.records);
+        let (storage, state) = self.open(file, Storage::open_read_only)?;
+        progress.set(0, 2 * state.counts.records);
         let storage = Arc::new(storage);
         let progress = Arc::clone(progress);
         let compact = compact_state(&storage)?;
@@ -68,7 +68,7 @@ impl Offline {
     /// # Errors
     /// [`StartError::Storage`].
     pub fn defragment(self, data_dir: &Path, progress: &Progress) -> Result<bool, StartError> {
-        let (storage, found) = self.open(&Paths::below(data_dir, None).store, Storage::open)?;
+        let (storage, state) = self.open(&Paths::below(data_dir, None).store, Storage::open)?;
         let records = storage.view().counts().records;
         progress.set(0, records);
         let mut copy = storage.begin_defragment()?;
@@ -77,7 +77,7 @@ impl Offline {
         }
         progress.set(records, records);
         copy.finish(|| true)?;
-        Ok(found.format < FORMAT_VERSION)
+        Ok(state.format < FORMAT_VERSION)
     }
 
     fn open(

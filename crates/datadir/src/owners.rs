@@ -16,7 +16,7 @@ use crate::paths::Paths;
 use crate::restore::Restore;
 
 /// Symlinks are not followed. Otherwise the owner of the parent directory could gain ownership of any file.
-const OPEN: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const OPEN_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// The metadata that new files inherit.
 pub(crate) struct Ownership {
@@ -34,7 +34,7 @@ impl Ownership {
         let file = etched_storage::locate_store(&old.store).metadata()?;
         let candidates = target.into_iter().chain(old.store.ancestors().take(3));
         let owner =
-            candidates.filter_map(|path| path.metadata().ok()).find(|found| found.uid() != 0);
+            candidates.filter_map(|path| path.metadata().ok()).find(|metadata| metadata.uid() != 0);
         let replaced = target.is_none().then(|| old.clone());
         Ok(Self { owner: owner.unwrap_or_else(|| file.clone()), directory, file, replaced })
     }
@@ -59,24 +59,26 @@ impl Ownership {
     /// Recursively sets ownership and permissions on a directory that this process created, and syncs it.
     pub(crate) fn apply(&self, directory: &Path) -> io::Result<()> {
         let name = directory.file_name().unwrap_or_default();
-        self.apply_to(&rustix::fs::open(directory, OPEN, Mode::empty())?.into(), name)
+        self.apply_to(&rustix::fs::open(directory, OPEN_FLAGS, Mode::empty())?.into(), name)
     }
 
     fn apply_to(&self, file: &File, name: &OsStr) -> io::Result<()> {
-        let now = file.metadata()?;
-        if now.is_dir() {
+        let metadata = file.metadata()?;
+        if metadata.is_dir() {
             for entry in Dir::read_from(file)? {
                 let entry = entry?;
                 if !matches!(entry.file_name().to_bytes(), b"." | b"..") {
-                    let child = rustix::fs::openat(file, entry.file_name(), OPEN, Mode::empty())?;
+                    let child =
+                        rustix::fs::openat(file, entry.file_name(), OPEN_FLAGS, Mode::empty())?;
                     self.apply_to(&child.into(), OsStr::from_bytes(entry.file_name().to_bytes()))?;
                 }
             }
         }
         // A pod with an fsGroup relies on group permissions. Some file systems do not support modes.
-        let old = if now.is_dir() { &self.directory } else { &self.file };
+        let old = if metadata.is_dir() { &self.directory } else { &self.file };
         let predecessor = self.predecessor(name);
-        let mode = predecessor.as_ref().map_or(now.mode() | (old.mode() & 0o2070), Metadata::mode);
+        let mode =
+            predecessor.as_ref().map_or(metadata.mode() | (old.mode() & 0o2070), Metadata::mode);
         let _ = file.set_permissions(std::fs::Permissions::from_mode(mode));
         // A file of root in another user's directory was left by a run as root, and would lock that user out.
         let owner = predecessor
@@ -85,7 +87,7 @@ impl Ownership {
             .unwrap_or(&self.owner);
         let user = owner.uid();
         let group = owner.gid();
-        if now.uid() == 0 && user != 0 {
+        if metadata.uid() == 0 && user != 0 {
             fchown(file, Some(user), Some(group))?;
         } else {
             // A non-root user cannot change a file's owner, and can change its group only to one of the user's own

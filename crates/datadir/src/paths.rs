@@ -77,13 +77,13 @@ impl Paths {
 pub fn resolved(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
     let existing = absolute.ancestors().find_map(|dir| Some((dir, dir.canonicalize().ok()?)));
-    let (existing, mut place) = existing.ok_or(io::ErrorKind::NotFound)?;
+    let (existing, mut resolved) = existing.ok_or(io::ErrorKind::NotFound)?;
     // The remaining components do not exist, so none of them is a symlink.
     for component in absolute.strip_prefix(existing).into_iter().flat_map(Path::components) {
         match component {
-            Component::ParentDir => drop(place.pop()),
-            component => place.push(component),
+            Component::ParentDir => drop(resolved.pop()),
+            component => resolved.push(component),
         }
     }
-    Ok(place)
+    Ok(resolved)
 }

@@ -30,7 +30,7 @@ impl PreparedIndex {
     ) -> Option<(OpenedFile, IndexLoader)> {
         let Self { indexing, sums, applied } = self;
         let opened = open(path, Options { checksums: Some(sums), ..options.clone() }).ok()?;
-        let holds = (opened.1.applied.index, opened.1.counts.records);
-        (holds == (applied, indexing.records())).then_some((opened, indexing))
+        let actual = (opened.1.applied.index, opened.1.counts.records);
+        (actual == (applied, indexing.records())).then_some((opened, indexing))
     }
 }

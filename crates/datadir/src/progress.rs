@@ -27,8 +27,8 @@ impl Progress {
     }
 
     /// Adds to the completed work.
-    pub fn add(&self, more: u64) {
-        self.done.fetch_add(more, Ordering::Relaxed);
+    pub fn add(&self, amount: u64) {
+        self.done.fetch_add(amount, Ordering::Relaxed);
     }
 }
 

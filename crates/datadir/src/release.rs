@@ -103,13 +103,13 @@ impl<S: Sink> Sink for VersionLoweringSink<'_, S> {
         if release == Release::OWN || !matches!(self.bucket, etcd::CLUSTER | etcd::META) {
             return self.sink.pair(key, value);
         }
-        let own = release.0.to_string();
+        let version = release.0.to_string();
         let is_newer = release.is_below(&String::from_utf8_lossy(value));
         match &*String::from_utf8_lossy(key) {
             // etcd before 3.6 has neither downgrades nor a storage version.
-            "downgrade" | etcd::meta::STORAGE_VERSION if !has_storage_version(&own) => Ok(()),
+            "downgrade" | etcd::meta::STORAGE_VERSION if !has_storage_version(&version) => Ok(()),
             etcd::CLUSTER_VERSION | etcd::meta::STORAGE_VERSION if is_newer => {
-                self.sink.pair(key, own.as_bytes())
+                self.sink.pair(key, version.as_bytes())
             }
             _ => self.sink.pair(key, value),
         }

@@ -167,18 +167,18 @@ pub fn lock_directory(dir: &Path) -> Result<File, RestoreError> {
 /// # Errors
 /// [`StartError::RestoreUnfinished`], [`StartError::Io`].
 pub fn check_no_unfinished<D: Disk>(disk: &D, data_dir: &Path) -> Result<(), StartError> {
-    let is_there = |dir: &Path| {
-        let failed = |source| {
+    let exists = |dir: &Path| {
+        let access_error = |source| {
             let action = format!("access data directory: open {}", dir.display());
             StartError::Io { action, source }
         };
-        dir_exists(disk, dir).map_err(failed)
+        dir_exists(disk, dir).map_err(access_error)
     };
     // Checked first, so that the error names the data directory if that is not readable.
-    is_there(data_dir)?;
+    exists(data_dir)?;
     let dir = data_dir.join(Restore::UNFINISHED);
     // If a complete `member` directory also exists, the unfinished directory is only a leftover.
-    if is_there(&dir)? && !is_there(&Paths::below(data_dir, None).member)? {
+    if exists(&dir)? && !exists(&Paths::below(data_dir, None).member)? {
         return Err(StartError::RestoreUnfinished { dir });
     }
     Ok(())
@@ -219,7 +219,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         let unfinished = plan.unfinished();
         let was_unfinished = dir_exists(&self.disk, &unfinished.member).unwrap_or_default();
         self.begin(plan, &unfinished)?;
-        let made = self.fill(plan, contents, progress, &unfinished).and_then(|(store, term)| {
+        let result = self.fill(plan, contents, progress, &unfinished).and_then(|(store, term)| {
             // Keep the database open until the rename. On file systems without directory locks, a concurrent restore
             // detects the running restore through the database file's lock.
             let close_store = || {
@@ -228,7 +228,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
             };
             self.publish(plan, &unfinished, &initial_members(plan), term, close_store)
         });
-        if made.is_err() {
+        if result.is_err() {
             // Ignore a cleanup failure, so that the original error is reported.
             let _ = self.disk.remove_dir(&unfinished.member);
             if was_unfinished {
@@ -236,7 +236,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
                 let _ = self.disk.create_dir(&unfinished.member);
             }
         }
-        made
+        result
     }
 
     /// Creates the restore's working directory, removing any that a killed restore left behind.
@@ -271,7 +271,7 @@ impl<D: Disk> RestoreDisk<'_, D> {
         progress: &mut dyn FnMut(u64, u64),
         unfinished: &Paths,
     ) -> Result<(Arc<Storage>, u64), RestoreError> {
-        let snap = unfinished.store.parent().expect("the store lies in a folder");
+        let snap = unfinished.store.parent().expect("the store's path has a parent directory");
         self.disk.create_dir(snap).map_err(io("mkdir", snap))?;
         let opened = (self.open_store)(&unfinished.store, import::options());
         let (storage, _) = opened.map_err(ImportError::from)?;
@@ -346,8 +346,9 @@ impl<D: Disk> RestoreDisk<'_, D> {
         members: &BTreeMap<u64, Member>,
     ) -> Result<Wal<D>, RestoreError> {
         let ids: Vec<u64> = members.keys().copied().collect();
-        let own = members.values().find(|member| member.name == plan.name).map(|member| member.id);
-        let metadata = Metadata { node_id: own, cluster_id: Some(id::cluster_id(&ids)) };
+        let node_id =
+            members.values().find(|member| member.name == plan.name).map(|member| member.id);
+        let metadata = Metadata { node_id, cluster_id: Some(id::cluster_id(&ids)) };
         Ok(Wal::create(self.disk.clone(), dir, &metadata.encode_to_vec(), &self.log)?)
     }
 }

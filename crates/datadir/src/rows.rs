@@ -54,7 +54,7 @@ struct Writer<'w, F> {
 impl<F: FnMut(Vec<u8>) -> io::Result<()>> Writer<'_, F> {
     fn item(&mut self, key: &[u8], value: &[u8]) {
         for length in [key.len(), value.len()] {
-            let length = u32::try_from(length).expect("no record is as large");
+            let length = u32::try_from(length).expect("a record is smaller than 4 GiB");
             self.part.extend_from_slice(&length.to_le_bytes());
         }
         self.part.extend_from_slice(key);
@@ -80,8 +80,8 @@ impl<F: FnMut(Vec<u8>) -> io::Result<()>> Sink for Writer<'_, F> {
     }
 
     fn pair(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let more = HEADER_BYTES + key.len() + value.len();
-        if !self.part.is_empty() && self.part.len() + more > PART_BYTES {
+        let row_bytes = HEADER_BYTES + key.len() + value.len();
+        if !self.part.is_empty() && self.part.len() + row_bytes > PART_BYTES {
             self.send_part()?;
         }
         self.item(key, value);
@@ -102,7 +102,7 @@ pub fn read(
     loop {
         let head = reader.take(HEADER_BYTES)?;
         let length = |at: usize| {
-            let bytes = head[at..][..4].try_into().expect("four bytes");
+            let bytes = head[at..][..4].try_into().expect("the slice has four bytes");
             u32::from_le_bytes(bytes) as usize
         };
         let key = length(0);
@@ -125,8 +125,8 @@ pub fn read(
     }
 }
 
-fn invalid_data(what: &'static str) -> ImportError {
-    etched_bolt::Error::Io(io::Error::new(io::ErrorKind::InvalidData, what)).into()
+fn invalid_data(reason: &'static str) -> ImportError {
+    etched_bolt::Error::Io(io::Error::new(io::ErrorKind::InvalidData, reason)).into()
 }
 
 struct Reader<'r> {

@@ -76,8 +76,8 @@ pub fn write(disk: &impl Disk, paths: &Paths, view: &View, release: Release) -> 
     let conf_state = mark.conf_state.clone();
     let metadata = Some(raftpb::SnapshotMetadata { conf_state, index, term });
     let data = raftpb::Snapshot { data: Some(v2store::encode(cluster)), metadata }.encode_to_vec();
-    let whole = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) };
+    let envelope = snappb::Snapshot { crc: Some(crc32c::crc32c(&data)), data: Some(data.into()) };
     let file = disk.open(&path(paths, mark), OpenMode::CreateNew)?;
-    file.write_at(0, &whole.encode_to_vec())?;
+    file.write_at(0, &envelope.encode_to_vec())?;
     file.sync_data()
 }

@@ -55,12 +55,12 @@ fn the_older_meta_page_counts_when_the_newer_one_is_damaged() {
 
 #[test]
 fn the_status_of_a_snapshot_is_that_of_etcdutl() {
-    let of_3_5 = include_bytes!("../fixtures/etcd-3.5.35.snapshot");
-    let of_3_6 = include_bytes!("../fixtures/etcd-3.6.16.snapshot");
+    let snapshot_3_5 = include_bytes!("../fixtures/etcd-3.5.35.snapshot");
+    let snapshot_3_6 = include_bytes!("../fixtures/etcd-3.6.16.snapshot");
     for (file, hash, revision, version) in [
         (SNAPSHOT, 3_541_664_026, 14, "3.7.0"),
-        (of_3_6, 1_549_245_662, 10, "3.6.0"),
-        (of_3_5, 2_444_253_029, 10, ""),
+        (snapshot_3_6, 1_549_245_662, 10, "3.6.0"),
+        (snapshot_3_5, 2_444_253_029, 10, ""),
     ] {
         let file = file.to_vec();
         let total_size = file.len() as u64 - 32;

@@ -39,12 +39,20 @@ impl<'f> Counted<'f> {
 
     /// Asserts that the bytes read are within the bound for `walks` full traversals. Each traversal reads a page at
     /// most three times: for its header, its elements and its overflow.
-    fn check(&self, walks: usize, what: &str) {
+    fn check(&self, walks: usize, label: &str) {
         // Page boundaries are unknown while searching for the meta pages.
         let length = self.bytes.len();
-        let most = walks * 3 * self.bytes.len() + 4096;
-        assert!(self.read.get() <= most, "{what}: {} bytes of {length} were read", self.read.get());
-        assert!(self.largest.get() <= length.max(4096), "{what}: {} at once", self.largest.get());
+        let max_bytes = walks * 3 * self.bytes.len() + 4096;
+        assert!(
+            self.read.get() <= max_bytes,
+            "{label}: {} bytes of {length} were read",
+            self.read.get()
+        );
+        assert!(
+            self.largest.get() <= length.max(4096),
+            "{label}: {} bytes in one read",
+            self.largest.get()
+        );
     }
 }
 
@@ -52,7 +60,7 @@ impl<'f> Counted<'f> {
 #[derive(Debug, Default)]
 struct Seen {
     opened: u32,
-    whole: u32,
+    intact: u32,
     read: u32,
 }
 
@@ -72,9 +80,9 @@ fn read(file: &Vec<u8>, seen: &mut Seen) {
     }
     assert!(
         checked.is_err() || contents.is_ok(),
-        "what passes the check can be read: {contents:?}"
+        "a database that passes the check is readable: {contents:?}"
     );
-    seen.whole += u32::from(checked.is_ok());
+    seen.intact += u32::from(checked.is_ok());
     seen.read += u32::from(contents.is_ok());
     let database = Database::open(file).unwrap();
     let _ = snapshot::status(&database);
@@ -88,8 +96,8 @@ fn number(file: &[u8], at: usize) -> u64 {
 }
 
 fn put(file: &mut [u8], at: usize, bytes: &[u8]) {
-    for (byte, place) in bytes.iter().zip(at..file.len()) {
-        file[place] = *byte;
+    for (byte, offset) in bytes.iter().zip(at..file.len()) {
+        file[offset] = *byte;
     }
 }
 
@@ -107,7 +115,7 @@ fn seal(file: &mut [u8], page_size: usize) {
 fn damage(file: &mut Vec<u8>, page_size: usize, rng: &mut Rng) {
     for _ in 0..1 + rng.below(3) {
         let pages = file.len() / page_size;
-        let strange =
+        let edge_page_id =
             |rng: &mut Rng| [0, 1, 2, pages as u64 - 1, pages as u64, u64::MAX][rng.below(6)];
         let page = 2 + rng.below(pages - 2);
         let start = page * page_size;
@@ -120,8 +128,11 @@ fn damage(file: &mut Vec<u8>, page_size: usize, rng: &mut Rng) {
             }
             // A branch element's child page ID, or a leaf element's lengths.
             1 => {
-                let to =
-                    if rng.below(2) == 0 { strange(rng) } else { 2 + rng.below(pages - 2) as u64 };
+                let to = if rng.below(2) == 0 {
+                    edge_page_id(rng)
+                } else {
+                    2 + rng.below(pages - 2) as u64
+                };
                 put(file, element + 8, &to.to_le_bytes());
             }
             // A copy of another page, with the ID adjusted.
@@ -139,7 +150,8 @@ fn damage(file: &mut Vec<u8>, page_size: usize, rng: &mut Rng) {
             // Any field of a meta.
             6 => {
                 let meta = [16, page_size + 16][rng.below(2)];
-                let to = if rng.below(2) == 0 { strange(rng) } else { rng.below(pages) as u64 };
+                let to =
+                    if rng.below(2) == 0 { edge_page_id(rng) } else { rng.below(pages) as u64 };
                 put(file, meta + 16 + 8 * rng.below(4), &to.to_le_bytes());
                 if rng.below(4) == 0 {
                     put(file, meta + 8, &(1_u32 << rng.below(32)).to_le_bytes());
@@ -162,7 +174,7 @@ fn damage(file: &mut Vec<u8>, page_size: usize, rng: &mut Rng) {
 
 #[test]
 fn files_damaged_with_knowledge_of_the_format_are_survived() {
-    let given = std::env::var("ETCHED_SEED").ok().map(|seed| seed.parse().unwrap());
+    let fixed_seed = std::env::var("ETCHED_SEED").ok().map(|seed| seed.parse().unwrap());
     let mut files: Vec<(Vec<u8>, usize)> = vec![
         (include_bytes!("../fixtures/etcd-3.5.35.snapshot").to_vec(), 4096),
         (include_bytes!("../fixtures/etcd-3.7.1.snapshot").to_vec(), 4096),
@@ -174,23 +186,24 @@ fn files_damaged_with_knowledge_of_the_format_are_survived() {
     let pairs = (0..3000_u64).map(|n| (n.to_be_bytes().to_vec(), vec![7; (n % 900) as usize]));
     files.push((file_of(&Contents::from([(b"key".to_vec(), pairs.collect())])), 4096));
     let mut seen = Seen::default();
-    let mut tried = 0;
-    let seeds = given.map_or(0..etched_fuzz::gate_or_all(1000, 3000), |seed| seed..seed + 1);
+    let mut attempts = 0;
+    let seeds = fixed_seed.map_or(0..etched_fuzz::gate_or_all(1000, 3000), |seed| seed..seed + 1);
     for seed in seeds {
         // Output is shown only on failure, and the last line then has the failing seed.
         println!("ETCHED_SEED={seed}");
         let mut rng = Rng::new(seed);
         let (mut file, page_size) = files[rng.below(files.len())].clone();
         damage(&mut file, page_size, &mut rng);
-        let one = Instant::now();
+        let started_at = Instant::now();
         read(&file, &mut seen);
-        assert!(one.elapsed() < Duration::from_secs(10), "a read that does not end");
-        tried += 1;
+        assert!(started_at.elapsed() < Duration::from_secs(10), "a read took too long");
+        attempts += 1;
     }
-    println!("{tried} files: {seen:?}");
-    let Seen { opened, whole, read } = seen;
+    println!("{attempts} files: {seen:?}");
+    let Seen { opened, intact, read } = seen;
     assert!(
-        given.is_some() || (opened > tried / 4 && whole < opened && read >= whole && whole > 0)
+        fixed_seed.is_some()
+            || (opened > attempts / 4 && intact < opened && read >= intact && intact > 0)
     );
 }
 
@@ -208,8 +221,8 @@ fn pages_that_run_over_into_each_other_are_not_each_read_with_all_the_others() {
         let key = number(&file, last + 8) as u32;
         let length = file.len() - last - position as usize - key as usize;
         put(&mut file, last + 12, &(length as u32).to_le_bytes());
-        let over = (file.len() - page) / 4096 - 1;
-        put(&mut file, page + 12, &(over as u32).to_le_bytes());
+        let overflow = (file.len() - page) / 4096 - 1;
+        put(&mut file, page + 12, &(overflow as u32).to_le_bytes());
     }
     assert!(pages > 80 && leaves.len() > 80);
     let counted = Counted::new(&file);

@@ -18,7 +18,7 @@ fn every_contents_come_back_as_they_were() {
         database.check().unwrap();
         assert_eq!(contents_of(&database).unwrap(), written);
         for (name, pairs) in &written {
-            let bucket = database.root().bucket(name).unwrap().expect("it was written");
+            let bucket = database.root().bucket(name).unwrap().expect("the bucket was written");
             for (key, value) in pairs.iter().step_by(7) {
                 assert_eq!(bucket.get(key).unwrap().as_ref(), Some(value));
             }

@@ -16,7 +16,7 @@ fn bytes(rng: &mut Rng, length: usize) -> Vec<u8> {
 
 /// Generates pairs of all relevant sizes: small, about one page, and several pages.
 pub fn contents(rng: &mut Rng, buckets: usize, pairs: usize) -> Contents {
-    let mut made = Contents::new();
+    let mut contents = Contents::new();
     for _ in 0..buckets {
         let mut bucket = BTreeMap::new();
         let long_keys = rng.below(4) == 0;
@@ -31,9 +31,9 @@ pub fn contents(rng: &mut Rng, buckets: usize, pairs: usize) -> Contents {
             bucket.insert(key, bytes(rng, length));
         }
         let length = 1 + rng.below(12);
-        made.insert(bytes(rng, length), bucket);
+        contents.insert(bytes(rng, length), bucket);
     }
-    made
+    contents
 }
 
 fn fill<W: std::io::Write>(contents: &Contents, mut builder: Builder<W>) -> Result<(Layout, W)> {
@@ -56,7 +56,7 @@ pub fn file_of(contents: &Contents) -> Vec<u8> {
 
 /// Reads the contents of a file without nested buckets.
 pub fn contents_of<S: Source>(database: &Database<S>) -> Result<Contents> {
-    let mut found = Contents::new();
+    let mut contents = Contents::new();
     let mut buckets = database.root().entries()?;
     while let Some(bucket) = buckets.next()? {
         let name = bucket.key.to_vec();
@@ -67,7 +67,7 @@ pub fn contents_of<S: Source>(database: &Database<S>) -> Result<Contents> {
                 pairs.insert(entry.key.to_vec(), entry.value.to_vec());
             }
         }
-        found.insert(name, pairs);
+        contents.insert(name, pairs);
     }
-    Ok(found)
+    Ok(contents)
 }

@@ -24,7 +24,7 @@ pub(crate) fn while_hashing<'f>(
     let verified = LazyLock::new(|| snapshot::verify(file));
     let wait =
         || verified.as_ref().map(drop).map_err(|error| ImportError::from(clone_error(error)));
-    if !file.metadata().is_ok_and(|about| snapshot::has_hash(about.len())) {
+    if !file.metadata().is_ok_and(|metadata| snapshot::has_hash(metadata.len())) {
         wait()?;
     }
     std::thread::scope(|scope| {

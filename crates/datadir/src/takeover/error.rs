@@ -215,13 +215,13 @@ pub(super) fn io_error(
     "there is a write-ahead log in {} and another one in {}, and the database belongs to only one of them. After a \
      restore without --wal-dir, it belongs to the first, so omit --wal-dir, or replace the second log with the first; \
      otherwise remove the first",
-    inside.display(), given.display()
+    default_dir.display(), configured_dir.display()
 )]
 pub struct TwoLogs {
     /// The log in the data directory.
-    pub(super) inside: PathBuf,
+    pub(super) default_dir: PathBuf,
     /// The log in `--wal-dir`.
-    pub(super) given: PathBuf,
+    pub(super) configured_dir: PathBuf,
 }
 
 /// Members for an error message: their ids, and whether they are learners.
@@ -234,11 +234,15 @@ impl Ids {
     }
 
     pub(super) fn conf_state(&self) -> ConfState {
-        let these = |learn| {
-            let these = self.0.iter().filter(move |(_, learns)| *learns == learn);
-            these.map(|(id, _)| *id).collect()
+        let ids_with_role = |learner_role| {
+            let matching = self.0.iter().filter(move |(_, is_learner)| *is_learner == learner_role);
+            matching.map(|(id, _)| *id).collect()
         };
-        ConfState { voters: these(false), learners: these(true), ..ConfState::default() }
+        ConfState {
+            voters: ids_with_role(false),
+            learners: ids_with_role(true),
+            ..ConfState::default()
+        }
     }
 }
 
@@ -247,9 +251,9 @@ impl std::fmt::Display for Ids {
         if self.0.is_empty() {
             return formatter.write_str("none");
         }
-        let ids = self.0.iter().map(|(id, learns)| {
-            let what = if *learns { " (learner)" } else { "" };
-            format!("{id:x}{what}")
+        let ids = self.0.iter().map(|(id, is_learner)| {
+            let suffix = if *is_learner { " (learner)" } else { "" };
+            format!("{id:x}{suffix}")
         });
         formatter.write_str(&ids.collect::<Vec<_>>().join(", "))
     }

@@ -137,9 +137,9 @@ pub fn examine<D: Disk, S: Source>(
             &Ids::from_cluster(&members_by_log(&mark, before, &state.cluster, learners_max)?),
         )?;
     }
-    let at_index = Ids::from_cluster(&state.cluster);
+    let database_ids = Ids::from_cluster(&state.cluster);
     if state.index > 0 {
-        check_is_member(member_id, &at_index)?;
+        check_is_member(member_id, &database_ids)?;
     }
     let mut cluster = state.cluster;
     cluster.apply_conf_changes(unapplied, learners_max)?;
@@ -148,7 +148,7 @@ pub fn examine<D: Disk, S: Source>(
         check_is_member(member_id, &Ids::from_cluster(&cluster))?;
     }
     check_requests(unapplied)?;
-    let found = EtcdDirectory {
+    let directory = EtcdDirectory {
         version: state.version,
         member_id,
         cluster_id,
@@ -156,9 +156,9 @@ pub fn examine<D: Disk, S: Source>(
         term,
         waiting: unapplied.len() as u64,
         database_bytes: database.size(),
-        conf_state: (state.index > 0).then(|| at_index.conf_state()),
+        conf_state: (state.index > 0).then(|| database_ids.conf_state()),
     };
-    Ok(Examined { found, committed: log.hard_state.commit, members })
+    Ok(Examined { found: directory, committed: log.hard_state.commit, members })
 }
 
 /// Reads the cluster state from the rows of an etcd database.
@@ -274,25 +274,25 @@ pub(super) fn table_rows<S: Source>(
     database: &Database<S>,
     table: Table,
 ) -> Result<Vec<(Bytes, Bytes)>, TakeOverError> {
-    let mut found = Vec::new();
-    let Some(bucket) = database.root().bucket(table.name().as_bytes())? else { return Ok(found) };
+    let mut entries = Vec::new();
+    let Some(bucket) = database.root().bucket(table.name().as_bytes())? else { return Ok(entries) };
     let mut rows = bucket.entries()?;
     while let Some(row) = rows.next()? {
-        found.push((Bytes::copy_from_slice(row.key), Bytes::copy_from_slice(row.value)));
+        entries.push((Bytes::copy_from_slice(row.key), Bytes::copy_from_slice(row.value)));
     }
-    Ok(found)
+    Ok(entries)
 }
 
 /// Returns the snapshot mark from which etcd would start replaying the WAL.
 fn newest_mark<D: Disk>(
     disk: &D,
     paths: &Paths,
-    database: u64,
+    database_index: u64,
 ) -> Result<SnapshotMark, TakeOverError> {
     let marks = etched_wal::valid_snapshots(disk, &paths.wal)?;
     let mut mark = marks.into_iter().next_back().ok_or(TakeOverError::NoMark)?;
-    if mark.index > database {
-        return Err(TakeOverError::Behind { database, mark: mark.index });
+    if mark.index > database_index {
+        return Err(TakeOverError::Behind { database: database_index, mark: mark.index });
     }
     if mark.index > 0 && mark.conf_state.is_none() {
         mark.conf_state = Some(members_of_snap_file(disk, paths, &mark)?);
@@ -307,9 +307,12 @@ fn members_of_snap_file<D: Disk>(
     paths: &Paths,
     mark: &SnapshotMark,
 ) -> Result<ConfState, TakeOverError> {
-    let none = |source| TakeOverError::NoMembers { path: snap_file::path(paths, mark), source };
-    let metadata = snap_file::read(disk, paths, mark).map_err(none)?.metadata;
-    metadata.and_then(|at| at.conf_state).ok_or_else(|| none(io::ErrorKind::InvalidData.into()))
+    let no_members =
+        |source| TakeOverError::NoMembers { path: snap_file::path(paths, mark), source };
+    let metadata = snap_file::read(disk, paths, mark).map_err(no_members)?.metadata;
+    metadata
+        .and_then(|at| at.conf_state)
+        .ok_or_else(|| no_members(io::ErrorKind::InvalidData.into()))
 }
 
 /// The member that wrote a WAL, and its cluster.
@@ -332,15 +335,15 @@ fn term_at(
     mark: &SnapshotMark,
     log: &Contents,
 ) -> Result<u64, TakeOverError> {
-    let DatabaseState { index, term: database, .. } = *state;
+    let DatabaseState { index, term: database_term, .. } = *state;
     let last = mark.index + log.entries.len() as u64;
     let term = match index - mark.index {
         0 => mark.term,
         _ if index > last => return Err(TakeOverError::Ahead { database: index, last }),
-        place => log.entries[place as usize - 1].term,
+        offset => log.entries[offset as usize - 1].term,
     };
-    if index > 0 && term != database && !state.is_3_4() {
-        return Err(TakeOverError::Term { index, log: term, database });
+    if index > 0 && term != database_term && !state.is_3_4() {
+        return Err(TakeOverError::Term { index, log: term, database: database_term });
     }
     Ok(term)
 }
@@ -355,18 +358,18 @@ fn check_commit(mark: &SnapshotMark, log: &Contents) -> Result<(), TakeOverError
 /// Computes the membership from the WAL alone, by applying `entries` on top of the mark.
 ///
 /// Whether a membership change is valid also depends on the peer URLs. A mark contains no URLs, so they are taken from
-/// `known`.
+/// `base_cluster`.
 fn members_by_log(
     mark: &SnapshotMark,
     entries: &[Entry],
-    known: &Cluster,
+    base_cluster: &Cluster,
     learners_max: usize,
 ) -> Result<Cluster, TakeOverError> {
     let state = mark.conf_state.clone().unwrap_or_default();
     let mut cluster = Cluster::default();
     for (ids, is_learner) in [(state.voters, false), (state.learners, true)] {
         cluster.members.extend(ids.into_iter().map(|id| {
-            let peer_urls = known.members.get(&id).map(|member| member.peer_urls.clone());
+            let peer_urls = base_cluster.members.get(&id).map(|member| member.peer_urls.clone());
             let peer_urls = peer_urls.unwrap_or_default();
             (id, Member { id, peer_urls, is_learner, ..Member::default() })
         }));
@@ -394,11 +397,11 @@ fn compare_members(state: &DatabaseState, log: &Ids) -> Result<(), TakeOverError
     Ok(())
 }
 
-fn check_is_member(own: u64, ids: &Ids) -> Result<(), TakeOverError> {
-    if ids.0.iter().any(|(id, _)| *id == own) {
+fn check_is_member(member_id: u64, ids: &Ids) -> Result<(), TakeOverError> {
+    if ids.0.iter().any(|(id, _)| *id == member_id) {
         return Ok(());
     }
-    Err(TakeOverError::NoMember { own, ids: ids.clone() })
+    Err(TakeOverError::NoMember { own: member_id, ids: ids.clone() })
 }
 
 /// Checks that this server supports every request in the unapplied entries. Otherwise applying those entries would fail
@@ -452,29 +455,33 @@ mod tests {
 
     #[test]
     fn without_a_v2_store_rows_that_differ_from_the_log_are_refused_only_before_3_6() {
-        let one = Ids(vec![(1, false)]);
-        let more = Ids(vec![(1, false), (0x2f, true)]);
-        assert!(compare_members(&state_of("3.5", &one.0), &one).is_ok());
-        let error = compare_members(&state_of("3.5", &more.0), &one).expect_err("another member");
+        let one_member = Ids(vec![(1, false)]);
+        let two_members = Ids(vec![(1, false), (0x2f, true)]);
+        assert!(compare_members(&state_of("3.5", &one_member.0), &one_member).is_ok());
+        let error = compare_members(&state_of("3.5", &two_members.0), &one_member)
+            .expect_err("another member");
         assert!(error.to_string().contains("1, 2f (learner)"), "{error}");
-        let voter = compare_members(&state_of("3.5", &[(1, false), (0x2f, false)]), &more);
+        let voter = compare_members(&state_of("3.5", &[(1, false), (0x2f, false)]), &two_members);
         assert!(
             matches!(voter, Err(TakeOverError::Disagree { .. })),
-            "not promoted in one of both"
+            "the member is a learner in only one of the two lists"
         );
         for version in ["3.6", "3.7"] {
-            assert!(compare_members(&state_of(version, &more.0), &one).is_ok());
+            assert!(compare_members(&state_of(version, &two_members.0), &one_member).is_ok());
         }
     }
 
     #[test]
     fn a_member_must_be_one_of_its_cluster() {
         let is_member = |members: &[(u64, bool)]| check_is_member(1, &Ids(members.to_vec()));
-        for one in [&[(1, false)][..], &[(1, true), (2, false)]] {
-            assert!(is_member(one).is_ok(), "{one:?}");
+        for with_member in [&[(1, false)][..], &[(1, true), (2, false)]] {
+            assert!(is_member(with_member).is_ok(), "{with_member:?}");
         }
-        for none in [&[(3, false)][..], &[]] {
-            assert!(matches!(is_member(none), Err(TakeOverError::NoMember { .. })), "{none:?}");
+        for without_member in [&[(3, false)][..], &[]] {
+            assert!(
+                matches!(is_member(without_member), Err(TakeOverError::NoMember { .. })),
+                "{without_member:?}"
+            );
         }
     }
 
@@ -483,9 +490,9 @@ mod tests {
         use etched_consensus::{ConfChange, ConfChangeKind};
         let conf_state = ConfState { voters: vec![1], learners: vec![2], ..ConfState::default() };
         let mark = SnapshotMark { index: 5, term: 1, conf_state: Some(conf_state) };
-        let mut known = state_of("3.5", &[(1, false)]).cluster;
-        let own = known.members.get_mut(&1).expect("it is there");
-        own.peer_urls = vec!["http://1".to_owned()];
+        let mut base_cluster = state_of("3.5", &[(1, false)]).cluster;
+        let member = base_cluster.members.get_mut(&1).expect("member 1 exists");
+        member.peer_urls = vec!["http://1".to_owned()];
         let entry = |index, kind, node_id, context: &'static str| {
             let context = Bytes::from_static(context.as_bytes());
             let change = ConfChange { id: 0, kind, node_id, context };
@@ -497,7 +504,8 @@ mod tests {
             entry(8, ConfChangeKind::RemoveNode, 2, ""),
         ];
         let unapplied = |count| {
-            let cluster = members_by_log(&mark, &entries[..count], &known, 1).expect("it reads");
+            let cluster = members_by_log(&mark, &entries[..count], &base_cluster, 1)
+                .expect("the entries are valid");
             Ids::from_cluster(&cluster).0
         };
         assert_eq!(unapplied(2), [(1, false), (2, true)]);
@@ -530,18 +538,21 @@ mod tests {
     fn a_snap_file_whose_checksum_does_not_fit_has_no_members() {
         let disk = SimDisk::new();
         let paths = Paths::below("/data".as_ref(), None);
-        let directory = paths.store.parent().expect("a folder");
-        disk.create_dir(directory).expect("a working disk");
+        let directory = paths.store.parent().expect("the store's path has a parent directory");
+        disk.create_dir(directory).expect("the disk works");
         let mark = SnapshotMark { index: 5, term: 1, conf_state: None };
         let members = |file: &[u8]| {
             let path = directory.join("0000000000000001-0000000000000005.snap");
-            disk.put(&path, file).expect("a working disk");
+            disk.put(&path, file).expect("the disk works");
             members_of_snap_file(&disk, &paths, &mark)
         };
         let mut file = snap_file(&snapshot());
         assert_eq!(members(&file).expect("a whole file").voters, [1, 0xabc]);
         // Change a member ID in a way that still decodes.
-        let at = file.windows(2).position(|bytes| bytes == b"\xbc\x15").expect("it is there");
+        let at = file
+            .windows(2)
+            .position(|bytes| bytes == b"\xbc\x15")
+            .expect("the file contains these bytes");
         file[at + 1] = 0x14;
         assert!(matches!(members(&file), Err(TakeOverError::NoMembers { .. })));
     }
@@ -563,17 +574,22 @@ mod tests {
     fn fuzzed_snap_files_have_members_or_are_refused() {
         let seeds = [snapshot(), snap_file(&snapshot())];
         Target::new(env!("CARGO_MANIFEST_DIR"), "snap-files").seeds(seeds).run(|input| {
-            let found = members_in(Bytes::copy_from_slice(input));
+            let parsed = members_in(Bytes::copy_from_slice(input));
             let mut file = snap_file(input);
-            let inside = members_in(Bytes::copy_from_slice(&file));
+            let wrapped = members_in(Bytes::copy_from_slice(&file));
             let snapshot = raftpb::Snapshot::decode(input).ok();
-            assert_eq!(inside, snapshot.and_then(|snapshot| snapshot.metadata?.conf_state));
+            assert_eq!(wrapped, snapshot.and_then(|snapshot| snapshot.metadata?.conf_state));
             // The checksummed bytes are at the end of the file.
-            *file.last_mut().expect("it has a checksum") ^= 1;
+            *file.last_mut().expect("the file is not empty") ^= 1;
             assert_eq!(members_in(file.into()), None);
-            let learners = inside.as_ref().map_or(0, |members| members.learners.len());
-            let voters = inside.as_ref().map_or(0, |members| members.voters.len());
-            shape(&[usize::from(found.is_some()), usize::from(inside.is_some()), voters, learners])
+            let learners = wrapped.as_ref().map_or(0, |members| members.learners.len());
+            let voters = wrapped.as_ref().map_or(0, |members| members.voters.len());
+            shape(&[
+                usize::from(parsed.is_some()),
+                usize::from(wrapped.is_some()),
+                voters,
+                learners,
+            ])
         });
     }
 }

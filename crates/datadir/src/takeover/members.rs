@@ -118,7 +118,9 @@ fn apply_entry(cluster: &mut Cluster, rows: &Cluster, entry: &Entry) -> Option<(
     }
     // etcd has already applied the entry, so a request that etched does not recognize is not an error.
     let _ = with_decoded(entry, |decoded| {
-        if let Some(Request::ClusterMemberAttrSet(set)) = decoded.and_then(|found| found.request) {
+        if let Some(Request::ClusterMemberAttrSet(set)) =
+            decoded.and_then(|decoded| decoded.request)
+        {
             let attributes = set.member_attributes.unwrap_or_default();
             cluster.set_attributes(set.member_id, attributes.name, attributes.client_urls);
         }

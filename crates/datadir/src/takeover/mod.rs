@@ -83,7 +83,7 @@ pub fn take_over<D: Disk>(
     open: &OpenStore<'_>,
 ) -> Result<Option<TakenOver<D::File>>, StartError> {
     let progress = &Progress::default();
-    let conversion = Conversion { disk, paths, learners_max, progress, began: Instant::now() };
+    let conversion = Conversion { disk, paths, learners_max, progress, started_at: Instant::now() };
     let dir = paths.member.parent().unwrap_or(&paths.member).to_owned();
     let converted = match conversion.is_bbolt() {
         Ok(true) => conversion.run(open),
@@ -119,8 +119,13 @@ pub fn check(
 pub fn read_etcd_cluster(paths: &Paths) -> Option<(Cluster, bool)> {
     let disk = &etched_wal::disk::RealDisk;
     let progress = &Progress::default();
-    let conversion =
-        Conversion { disk, paths, learners_max: LEARNERS_UNKNOWN, progress, began: Instant::now() };
+    let conversion = Conversion {
+        disk,
+        paths,
+        learners_max: LEARNERS_UNKNOWN,
+        progress,
+        started_at: Instant::now(),
+    };
     let database = Database::open(conversion.lock(open_to_read).ok()??).ok()?;
     let rows = |table| examine::table_rows(&database, table);
     let [auth, users, roles] =
@@ -135,8 +140,9 @@ pub fn read_etcd_cluster(paths: &Paths) -> Option<(Cluster, bool)> {
 /// The directory cannot be converted.
 pub fn check_paths(paths: &Paths, progress: &Progress) -> Result<Option<Examined>, TakeOverError> {
     let disk = &etched_wal::disk::RealDisk;
-    let began = Instant::now();
-    let conversion = Conversion { disk, paths, learners_max: LEARNERS_UNKNOWN, progress, began };
+    let started_at = Instant::now();
+    let conversion =
+        Conversion { disk, paths, learners_max: LEARNERS_UNKNOWN, progress, started_at };
     let Some(file) = conversion.lock(open_to_read)? else { return Ok(None) };
     let database = Database::open(&file)?;
     let found = examine(conversion.disk, paths, &database, conversion.learners_max)?;
@@ -163,7 +169,7 @@ struct Conversion<'s, D> {
     /// `--max-learners` of the member that wrote the WAL, if known. That limit determined which learners were accepted.
     learners_max: usize,
     progress: &'s Progress,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl<D: Disk> Conversion<'_, D> {
@@ -188,12 +194,12 @@ impl<D: Disk> Conversion<'_, D> {
             "found an etcd data directory; converting it"
         );
         self.remove_unfinished()?;
-        let filled = self.fill(&database, &examined, open);
-        match filled.and_then(|prepared| Ok((prepared, self.install(found, file)?))) {
+        let result = self.fill(&database, &examined, open);
+        match result.and_then(|prepared| Ok((prepared, self.install(found, file)?))) {
             Ok((prepared, kept)) => {
                 tracing::info!(
                     "kept-as" = %kept.path.display(),
-                    took = ?self.began.elapsed(),
+                    took = ?self.started_at.elapsed(),
                     "converted the data directory; etcd's database is kept, and can be removed when it is no longer \
                      needed"
                 );
@@ -277,14 +283,14 @@ impl<D: Disk> Conversion<'_, D> {
         indexing: &mut Option<IndexLoader>,
     ) -> Result<(), TakeOverError> {
         let total = database.size();
-        let mut report = ProgressLogger { total, next: self.began + REPORT_INTERVAL };
+        let mut report = ProgressLogger { total, next: self.started_at + REPORT_INTERVAL };
         self.progress.set(0, total);
         let mut progress = |read| {
             self.progress.set(read, total);
             report.show(read);
         };
-        let kept = if members.is_some() { Members::Replaced } else { Members::Kept };
-        import::fill(storage, kept, indexing, &mut progress, |importer| {
+        let member_policy = if members.is_some() { Members::Replaced } else { Members::Kept };
+        import::fill(storage, member_policy, indexing, &mut progress, |importer| {
             // Validation has already rejected a newer version, unless the cluster has a single member.
             importer.lowers_version = true;
             // Do not limit the size of the key index, because startup needs the whole index in memory right afterwards
@@ -308,7 +314,7 @@ impl<D: Disk> Conversion<'_, D> {
         database: DiskSource<D::File>,
     ) -> Result<KeptDatabase<D::File>, TakeOverError> {
         let store = &self.paths.store;
-        let directory = store.parent().expect("the store lies in a folder");
+        let directory = store.parent().expect("the store's path has a parent directory");
         // If etcd was killed, the end of its log may not be on the disk yet.
         etched_wal::make_durable(self.disk, &self.paths.wal)?;
         let _log = self.lock_log()?;

@@ -17,13 +17,14 @@ pub fn check_rows<E>(
 where
     TakeOverError: From<E>,
 {
-    let wrong = |error: &dyn std::fmt::Display| TakeOverError::Rows(error.to_string());
+    let rows_error = |error: &dyn std::fmt::Display| TakeOverError::Rows(error.to_string());
     Cluster::restore(|table| rows(table).map_err(TakeOverError::from))?;
-    compact_rows(&rows(Table::Meta)?).map_err(|error| wrong(&error))?;
+    compact_rows(&rows(Table::Meta)?).map_err(|error| rows_error(&error))?;
     let auth = rows(Table::Auth)?;
     let users = rows(Table::AuthUsers)?;
     let roles = rows(Table::AuthRoles)?;
-    etched_auth_store::Store::restore(auth, users, roles).map_err(|error| wrong(&error))?;
-    Lessor::restore(OFFLINE_LEASE_OPTIONS, rows(Table::Lease)?).map_err(|error| wrong(&error))?;
+    etched_auth_store::Store::restore(auth, users, roles).map_err(|error| rows_error(&error))?;
+    Lessor::restore(OFFLINE_LEASE_OPTIONS, rows(Table::Lease)?)
+        .map_err(|error| rows_error(&error))?;
     Ok(())
 }

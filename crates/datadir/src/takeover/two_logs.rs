@@ -18,31 +18,31 @@ use crate::takeover::error::TwoLogs;
 /// # Errors
 /// [`TwoLogs`].
 pub fn check<D: Disk>(disk: &D, paths: &Paths, store: u64) -> Result<(), TwoLogs> {
-    let inside = paths.member.join("wal");
-    let given = &paths.wal;
+    let default_dir = paths.member.join("wal");
+    let configured_dir = &paths.wal;
     // If a log cannot be listed, opening it later reports the error.
-    let is_there = |dir: &Path| etched_wal::exists(disk, dir).unwrap_or(false);
-    if is_same(&inside, given) || !is_there(&inside) || !is_there(given) {
+    let has_log = |dir: &Path| etched_wal::exists(disk, dir).unwrap_or(false);
+    if is_same(&default_dir, configured_dir) || !has_log(&default_dir) || !has_log(configured_dir) {
         return Ok(());
     }
-    if last_index(disk, &inside).is_ok_and(|end| end < store) {
+    if last_index(disk, &default_dir).is_ok_and(|end| end < store) {
         tracing::warn!(
-            dir = %inside.display(),
+            dir = %default_dir.display(),
             "the data directory contains an old write-ahead log; it is not read and can be removed"
         );
         return Ok(());
     }
-    Err(TwoLogs { inside, given: given.clone() })
+    Err(TwoLogs { default_dir, configured_dir: configured_dir.clone() })
 }
 
 /// Logs the remedy if only the data directory contains a WAL, although `--wal-dir` is set. The start then fails, because
 /// the database lacks its WAL.
 pub fn warn_if_misplaced<D: Disk>(disk: &D, paths: &Paths) {
-    let inside = paths.member.join("wal");
-    let is_there = |dir: &Path| etched_wal::exists(disk, dir).unwrap_or(false);
-    if !is_same(&inside, &paths.wal) && is_there(&inside) && !is_there(&paths.wal) {
+    let default_dir = paths.member.join("wal");
+    let has_log = |dir: &Path| etched_wal::exists(disk, dir).unwrap_or(false);
+    if !is_same(&default_dir, &paths.wal) && has_log(&default_dir) && !has_log(&paths.wal) {
         tracing::warn!(
-            dir = %inside.display(),
+            dir = %default_dir.display(),
             "the write-ahead log is in the data directory instead of --wal-dir; move its files there, omit the flag, or \
              restore again with --wal-dir"
         );
@@ -50,8 +50,9 @@ pub fn warn_if_misplaced<D: Disk>(disk: &D, paths: &Paths) {
 }
 
 /// Whether both paths refer to the same directory after resolving symlinks.
-fn is_same(one: &Path, other: &Path) -> bool {
-    one == other || resolved(one).is_ok_and(|one| resolved(other).is_ok_and(|other| one == other))
+fn is_same(path: &Path, other: &Path) -> bool {
+    path == other
+        || resolved(path).is_ok_and(|path| resolved(other).is_ok_and(|other| path == other))
 }
 
 /// Index of the last entry.

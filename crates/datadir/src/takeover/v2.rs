@@ -35,9 +35,9 @@ pub(super) fn check_no_keys(
     mark: &SnapshotMark,
     last: u64,
 ) -> Result<(), TakeOverError> {
-    let consent = paths.member.join(DROP_V2_MARKER);
-    if disk.open(&consent, OpenMode::Read).is_ok() {
-        tracing::warn!(file = %consent.display(), "not converting v2 API data, as requested by this file");
+    let marker = paths.member.join(DROP_V2_MARKER);
+    if disk.open(&marker, OpenMode::Read).is_ok() {
+        tracing::warn!(file = %marker.display(), "not converting v2 API data, as requested by this file");
         return Ok(());
     }
     let mut keys = match at_mark(disk, paths, mark) {
@@ -54,7 +54,10 @@ pub(super) fn check_no_keys(
         ControlFlow::Continue(())
     })?;
     let Some(key) = keys.first() else { return Ok(()) };
-    Err(TakeOverError::V2Data { key: key.strip_prefix("/1").unwrap_or(key).to_owned(), consent })
+    Err(TakeOverError::V2Data {
+        key: key.strip_prefix("/1").unwrap_or(key).to_owned(),
+        consent: marker,
+    })
 }
 
 /// Applies a request conservatively: conditions and TTLs are not evaluated, so a key is kept when in doubt.
