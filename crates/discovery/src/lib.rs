@@ -62,15 +62,15 @@ pub struct Discovered {
 pub async fn join(
     token: &str,
     member_id: u64,
-    own: &InitialMember,
+    member: &InitialMember,
     registry: Registry,
 ) -> Result<Discovered, StartError> {
     tracing::info!("Bootstrapping cluster using v3 discovery.");
-    let urls = own.peer_urls.iter();
-    let contents: Vec<String> = urls.map(|url| format!("{}={url}", own.name)).collect();
+    let urls = member.peer_urls.iter();
+    let contents: Vec<String> = urls.map(|url| format!("{}={url}", member.name)).collect();
     let keys = RegistryKeys::new(token, member_id);
     let mut registration = Registration { keys, service: registry, retries: 0 };
-    let found = registration.join(&contents.join(",")).await.map_err(|refused| {
+    let discovered = registration.join(&contents.join(",")).await.map_err(|refused| {
         let error = StartError::Discovery { reason: refused.to_string() };
         tracing::warn!(
             "discovery-token" = token,
@@ -80,8 +80,8 @@ pub async fn join(
         tracing::warn!("do not reuse discovery token; generate a new one to bootstrap a cluster");
         error
     })?;
-    tracing::info!(cluster = found.cluster, "discovery joined cluster successfully");
-    Ok(found)
+    tracing::info!(cluster = discovered.cluster, "discovery joined cluster successfully");
+    Ok(discovered)
 }
 
 /// Parses `name=url,name=url`, where a name may occur several times. Returns None if a URL is invalid.
@@ -103,15 +103,15 @@ pub fn read_members(text: &str) -> Option<Vec<InitialMember>> {
 struct RegistryKeys {
     size: String,
     members: String,
-    own: String,
+    own_key: String,
 }
 
 impl RegistryKeys {
     fn new(token: &str, member_id: u64) -> Self {
         let keys = clean_path(&format!("{PREFIX}/{token}"));
         let members = format!("{keys}/members");
-        let own = format!("{members}/{member_id:x}");
-        Self { size: format!("{keys}/_config/size"), members, own }
+        let own_key = format!("{members}/{member_id:x}");
+        Self { size: format!("{keys}/_config/size"), members, own_key }
     }
 }
 
@@ -146,7 +146,7 @@ impl Members {
         for KeyValue { key, value, create_revision } in pairs {
             let key = key.trim().to_owned();
             let contents = value.trim().to_owned();
-            if self.0.iter().any(|found| found.key == key) {
+            if self.0.iter().any(|member| member.key == key) {
                 continue;
             }
             if !contents.contains('=') {
@@ -161,18 +161,18 @@ impl Members {
             );
             self.0.push(RegisteredMember { key, contents, create_revision });
         }
-        self.0.sort_by_key(|found| found.create_revision);
+        self.0.sort_by_key(|member| member.create_revision);
     }
 
-    /// Returns whether at least `size` other members registered before the member with the key `own`.
-    fn is_full(&self, own: &str, size: usize) -> bool {
-        let ahead = self.0.iter().take_while(|found| found.key != own).count();
+    /// Returns whether at least `size` other members registered before the member with the key `own_key`.
+    fn is_full(&self, own_key: &str, size: usize) -> bool {
+        let ahead = self.0.iter().take_while(|member| member.key != own_key).count();
         ahead >= size
     }
 
     /// The first `size` members, in the form of `--initial-cluster`.
     fn cluster(&self, size: usize) -> Result<String, JoinError> {
-        let first: Vec<&str> = self.0.iter().take(size).map(|found| &*found.contents).collect();
+        let first: Vec<&str> = self.0.iter().take(size).map(|member| &*member.contents).collect();
         let cluster = first.join(",");
         if read_members(&cluster).is_none() {
             return Err(JoinError::InvalidUrl);
@@ -192,10 +192,10 @@ struct Registration<S> {
 impl<S: DiscoveryService> Registration<S> {
     async fn join(&mut self, contents: &str) -> Result<Discovered, JoinError> {
         let (before, _) = self.check().await?;
-        let was_registered = before.0.iter().any(|member| member.key == self.keys.own);
-        while let Err(error) = self.service.put(&self.keys.own, contents).await {
+        let was_registered = before.0.iter().any(|member| member.key == self.keys.own_key);
+        while let Err(error) = self.service.put(&self.keys.own_key, contents).await {
             tracing::warn!(
-                "memberKey" = self.keys.own,
+                "memberKey" = self.keys.own_key,
                 error = %error,
                 "failed to register members itself to the discovery service"
             );
@@ -203,7 +203,7 @@ impl<S: DiscoveryService> Registration<S> {
         }
         self.retries = 0;
         tracing::info!(
-            "memberKey" = self.keys.own,
+            "memberKey" = self.keys.own_key,
             "memberInfo" = contents,
             "register member itself successfully"
         );
@@ -236,7 +236,7 @@ impl<S: DiscoveryService> Registration<S> {
         let size = size.ok_or(JoinError::BadSizeKey)?;
         let mut members = Members::default();
         members.add(self.get_with_retry("cluster status check", true).await);
-        if members.is_full(&self.keys.own, size) {
+        if members.is_full(&self.keys.own_key, size) {
             return Err(JoinError::FullCluster);
         }
         Ok((members, size))
@@ -279,16 +279,16 @@ mod tests {
 
     /// A store shared by several members. It fails the next `failures` requests.
     #[derive(Default)]
-    struct Shelf {
+    struct FakeStore {
         pairs: Vec<KeyValue>,
         failures: u32,
     }
 
-    impl Shelf {
+    impl FakeStore {
         fn with(size: &str) -> Rc<RefCell<Self>> {
-            let mut shelf = Self::default();
-            shelf.put("/_etcd/registry/t/_config/size", size);
-            Rc::new(RefCell::new(shelf))
+            let mut store = Self::default();
+            store.put("/_etcd/registry/t/_config/size", size);
+            Rc::new(RefCell::new(store))
         }
 
         fn put(&mut self, key: &str, value: &str) {
@@ -310,31 +310,32 @@ mod tests {
         }
     }
 
-    impl DiscoveryService for Rc<RefCell<Shelf>> {
+    impl DiscoveryService for Rc<RefCell<FakeStore>> {
         async fn get(&mut self, key: &str, prefix: bool) -> Result<Vec<KeyValue>, ServiceError> {
             self.borrow_mut().fail()?;
-            let fits = |pair: &&KeyValue| pair.key == key || prefix && pair.key.starts_with(key);
+            let is_match =
+                |pair: &&KeyValue| pair.key == key || prefix && pair.key.starts_with(key);
             // Sort by key, not by insertion order.
             let mut pairs: Vec<KeyValue> =
-                self.borrow().pairs.iter().filter(fits).cloned().collect();
-            pairs.sort_by(|one, other| one.key.cmp(&other.key));
+                self.borrow().pairs.iter().filter(is_match).cloned().collect();
+            pairs.sort_by(|left, right| left.key.cmp(&right.key));
             Ok(pairs)
         }
 
         async fn put(&mut self, key: &str, value: &str) -> Result<(), ServiceError> {
             self.borrow_mut().fail()?;
-            Shelf::put(&mut self.borrow_mut(), key, value);
+            FakeStore::put(&mut self.borrow_mut(), key, value);
             Ok(())
         }
     }
 
-    async fn joined(shelf: &Rc<RefCell<Shelf>>, id: u64) -> Result<String, JoinError> {
-        discover(shelf, id).await.map(|found| found.cluster)
+    async fn joined(store: &Rc<RefCell<FakeStore>>, id: u64) -> Result<String, JoinError> {
+        discover(store, id).await.map(|discovered| discovered.cluster)
     }
 
-    async fn discover(shelf: &Rc<RefCell<Shelf>>, id: u64) -> Result<Discovered, JoinError> {
+    async fn discover(store: &Rc<RefCell<FakeStore>>, id: u64) -> Result<Discovered, JoinError> {
         let keys = RegistryKeys::new("t", id);
-        let mut registration = Registration { keys, service: Rc::clone(shelf), retries: 0 };
+        let mut registration = Registration { keys, service: Rc::clone(store), retries: 0 };
         registration.join(&format!("m{id}=http://127.0.0.1:{id}")).await
     }
 
@@ -346,26 +347,30 @@ mod tests {
 
     #[test]
     fn members_wait_for_each_other_and_are_the_cluster_in_the_order_of_their_coming() {
-        let shelf = Shelf::with("3");
+        let store = FakeStore::with("3");
         let late = async {
             sleep(Duration::from_secs(600)).await;
-            joined(&shelf, 1).await
+            joined(&store, 1).await
         };
-        let all = run(async { tokio::join!(joined(&shelf, 9), joined(&shelf, 5), late) });
+        let results = run(async { tokio::join!(joined(&store, 9), joined(&store, 5), late) });
         let cluster = "m9=http://127.0.0.1:9,m5=http://127.0.0.1:5,m1=http://127.0.0.1:1";
-        for one in [all.0, all.1, all.2] {
-            assert_eq!(one.as_deref(), Ok(cluster));
+        for result in [results.0, results.1, results.2] {
+            assert_eq!(result.as_deref(), Ok(cluster));
         }
-        assert_eq!(run(joined(&shelf, 7)), Err(JoinError::FullCluster));
-        assert_eq!(run(joined(&shelf, 5)).as_deref(), Ok(cluster), "whose data is still to come");
+        assert_eq!(run(joined(&store, 7)), Err(JoinError::FullCluster));
+        assert_eq!(
+            run(joined(&store, 5)).as_deref(),
+            Ok(cluster),
+            "a member that has no data yet gets the cluster again"
+        );
     }
 
     #[test]
     fn a_member_learns_whether_it_has_registered_before() {
-        let shelf = Shelf::with("2");
-        shelf.borrow_mut().put("/_etcd/registry/t/members/2", "m2=http://127.0.0.1:2");
+        let store = FakeStore::with("2");
+        store.borrow_mut().put("/_etcd/registry/t/members/2", "m2=http://127.0.0.1:2");
         for expected in [false, true] {
-            assert_eq!(run(discover(&shelf, 1)).map(|found| found.was_registered), Ok(expected));
+            assert_eq!(run(discover(&store, 1)).map(|found| found.was_registered), Ok(expected));
         }
     }
 
@@ -376,7 +381,7 @@ mod tests {
             ("-1", JoinError::BadSizeKey),
             ("x", JoinError::BadSizeKey),
         ] {
-            assert_eq!(run(joined(&Shelf::with(size), 1)), Err(refused), "{size}");
+            assert_eq!(run(joined(&FakeStore::with(size), 1)), Err(refused), "{size}");
         }
         assert_eq!(run(joined(&Rc::default(), 1)), Err(JoinError::SizeNotFound));
     }
@@ -384,26 +389,26 @@ mod tests {
     #[test]
     fn a_service_that_fails_is_asked_again_ever_more_rarely() {
         run(async {
-            let shelf = Shelf::with("1");
-            let began = Instant::now();
-            shelf.borrow_mut().failures = 3;
-            assert!(joined(&shelf, 1).await.is_ok());
-            assert_eq!(began.elapsed(), Duration::from_secs(2 + 4 + 8));
+            let store = FakeStore::with("1");
+            let started_at = Instant::now();
+            store.borrow_mut().failures = 3;
+            assert!(joined(&store, 1).await.is_ok());
+            assert_eq!(started_at.elapsed(), Duration::from_secs(2 + 4 + 8));
         });
     }
 
     #[test]
     fn what_is_no_member_is_left_out_or_refused() {
-        let shelf = Shelf::with("2");
-        shelf.borrow_mut().put("/_etcd/registry/t/members/a", "no member");
-        shelf.borrow_mut().put("/_etcd/registry/t/members/b", "name=no-url");
-        assert_eq!(run(joined(&shelf, 1)), Err(JoinError::InvalidUrl));
+        let store = FakeStore::with("2");
+        store.borrow_mut().put("/_etcd/registry/t/members/a", "no member");
+        store.borrow_mut().put("/_etcd/registry/t/members/b", "name=no-url");
+        assert_eq!(run(joined(&store, 1)), Err(JoinError::InvalidUrl));
     }
 
     #[test]
     fn keys_of_a_token_are_those_of_etcd() {
         let keys = RegistryKeys::new("/a//b/../c/./", 0xab);
         assert_eq!(keys.size, "/_etcd/registry/a/c/_config/size");
-        assert_eq!(keys.own, "/_etcd/registry/a/c/members/ab");
+        assert_eq!(keys.own_key, "/_etcd/registry/a/c/members/ab");
     }
 }

@@ -33,7 +33,7 @@ impl Registry {
     pub fn new(config: &Discovery) -> Result<Self, StartError> {
         let dial = config.dial_timeout;
         let request_timeout = config.request_timeout;
-        let access = ClientConfig {
+        let client_config = ClientConfig {
             endpoints: config.endpoints.clone(),
             tls: TlsInfo {
                 cert_file: config.cert_file.clone(),
@@ -46,21 +46,21 @@ impl Registry {
             user: config.user.clone(),
             timeouts: Timeouts { dial, command: Some(request_timeout), ..Timeouts::default() },
         };
-        Ok(Self { client: Client::new(&access)?, request_timeout, token: None })
+        Ok(Self { client: Client::new(&client_config)?, request_timeout, token: None })
     }
 
     /// Tries each endpoint in turn until one succeeds. Stops early on an error that every endpoint would return. Unlike
     /// [`Client::connect`], this uses one deadline for all endpoints, and its errors mention no client flags.
     async fn call_with_failover<A>(
         &mut self,
-        ask: impl AsyncFn(Channel) -> Result<Response<A>, Status>,
+        call: impl AsyncFn(Channel) -> Result<Response<A>, Status>,
     ) -> Result<A, ServiceError> {
         let mut last = "there are no endpoints".to_owned();
         let deadline = Instant::now() + self.request_timeout;
         for remaining_endpoints in (1..=self.client.endpoints().len()).rev() {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let share = left / u32::try_from(remaining_endpoints).unwrap_or(u32::MAX);
-            let response = timeout(share, async { Ok(ask(self.connect().await?).await?) }).await;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let share = remaining / u32::try_from(remaining_endpoints).unwrap_or(u32::MAX);
+            let response = timeout(share, async { Ok(call(self.connect().await?).await?) }).await;
             last = match response
                 .unwrap_or_else(|_| Err(Error::Unavailable(DEADLINE_EXCEEDED.to_owned())))
             {
@@ -144,36 +144,39 @@ mod tests {
 
     /// The request timeout, which is long enough for a busy machine. The test with an unresponsive endpoint takes half
     /// of this time.
-    const WITHIN: Duration = Duration::from_secs(4);
+    const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
     async fn listener() -> (TcpListener, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("bound").to_string();
+        let address = listener.local_addr().expect("the listener is bound").to_string();
         (listener, address)
     }
 
     /// Starts a server that accepts connections and never responds. Returns its address and a connection counter.
-    async fn silent() -> (String, Arc<AtomicUsize>) {
+    async fn silent_server() -> (String, Arc<AtomicUsize>) {
         let (listener, address) = listener().await;
         let count = Arc::new(AtomicUsize::new(0));
         let accepted = Arc::clone(&count);
         tokio::spawn(async move {
-            let mut held = Vec::new();
+            let mut connections = Vec::new();
             while let Ok((socket, _)) = listener.accept().await {
                 accepted.fetch_add(1, Ordering::SeqCst);
-                held.push(socket);
+                connections.push(socket);
             }
         });
         (address, count)
     }
 
     /// Starts a server that responds with this status and an empty message. Returns its address and a request counter.
-    async fn answering(status: &'static str, reason: &'static str) -> (String, Arc<AtomicUsize>) {
+    async fn responding_server(
+        status: &'static str,
+        reason: &'static str,
+    ) -> (String, Arc<AtomicUsize>) {
         let (listener, address) = listener().await;
         let count = Arc::new(AtomicUsize::new(0));
-        let asked = Arc::clone(&count);
+        let requests = Arc::clone(&count);
         let service = service_fn(move |_| {
-            asked.fetch_add(1, Ordering::SeqCst);
+            requests.fetch_add(1, Ordering::SeqCst);
             let response = Response::builder()
                 .header("grpc-status", status)
                 .header("grpc-message", reason)
@@ -192,53 +195,62 @@ mod tests {
     fn registry(endpoints: &[&str]) -> Registry {
         let endpoints = endpoints.iter().map(|text| (*text).to_owned()).collect();
         let client = Client::new(&ClientConfig { endpoints, ..ClientConfig::default() });
-        Registry { client: client.expect("nothing to read"), request_timeout: WITHIN, token: None }
+        Registry {
+            client: client.expect("the client needs no files"),
+            request_timeout: REQUEST_TIMEOUT,
+            token: None,
+        }
     }
 
-    fn counted(count: &AtomicUsize) -> usize {
+    fn load_count(count: &AtomicUsize) -> usize {
         count.load(Ordering::SeqCst)
     }
 
     #[tokio::test]
     async fn an_endpoint_that_never_answers_keeps_no_other_from_being_asked() {
-        let (silent, accepted) = silent().await;
-        let (good, asked) = answering("0", "").await;
-        let mut registry = registry(&[&silent, &good]);
+        let (silent, accepted) = silent_server().await;
+        let (healthy, requests) = responding_server("0", "").await;
+        let mut registry = registry(&[&silent, &healthy]);
         assert_eq!(registry.get("k", false).await, Ok(vec![]));
-        assert_eq!(registry.get("k", false).await, Ok(vec![]), "who answered is asked first");
-        assert_eq!((counted(&accepted), counted(&asked)), (1, 2));
+        assert_eq!(
+            registry.get("k", false).await,
+            Ok(vec![]),
+            "the endpoint that last responded is tried first"
+        );
+        assert_eq!((load_count(&accepted), load_count(&requests)), (1, 2));
     }
 
     #[tokio::test]
     async fn an_endpoint_without_a_leader_is_not_asked_first_for_ever() {
-        let (lost, lost_asked) = answering("14", "etcdserver: no leader").await;
-        let (good, asked) = answering("0", "").await;
-        let mut both = registry(&[&lost, &good]);
+        let (leaderless, leaderless_requests) =
+            responding_server("14", "etcdserver: no leader").await;
+        let (healthy, requests) = responding_server("0", "").await;
+        let mut both = registry(&[&leaderless, &healthy]);
         assert_eq!(both.put("k", "v").await, Ok(()));
         assert_eq!(both.put("k", "v").await, Ok(()));
-        assert_eq!((counted(&lost_asked), counted(&asked)), (1, 2));
-        let mut alone = registry(&[&lost]);
+        assert_eq!((load_count(&leaderless_requests), load_count(&requests)), (1, 2));
+        let mut single = registry(&[&leaderless]);
         assert_eq!(
-            alone.put("k", "v").await,
+            single.put("k", "v").await,
             Err(ServiceError("etcdserver: no leader".to_owned()))
         );
     }
 
     #[tokio::test]
     async fn a_refusal_is_final_and_an_old_token_is_dropped() {
-        let (good, asked) = answering("0", "").await;
+        let (healthy, requests) = responding_server("0", "").await;
         for (status, reason, kept) in [
             ("7", "etcdserver: permission denied", true),
             ("16", "etcdserver: invalid auth token", false),
             ("3", "etcdserver: revision of auth store is old", false),
             ("3", "etcdserver: user name is empty", false),
         ] {
-            let (refusing, _) = answering(status, reason).await;
-            let mut registry = registry(&[&refusing, &good]);
+            let (refusing, _) = responding_server(status, reason).await;
+            let mut registry = registry(&[&refusing, &healthy]);
             registry.token = Some(HeaderValue::from_static("token"));
             assert_eq!(registry.put("k", "v").await, Err(ServiceError(reason.to_owned())));
             assert_eq!(registry.token.is_some(), kept, "{reason}");
         }
-        assert_eq!(counted(&asked), 0);
+        assert_eq!(load_count(&requests), 0);
     }
 }

@@ -86,9 +86,9 @@ pub async fn lookup(
     let mut last = LookupError::no_such_host(conf);
     for name in conf.absolute_names(name) {
         let Ok(name) = Name::from_str_relaxed(name) else { continue };
-        let ask = |record_type| ask_servers(conf, Query::query(name.clone(), record_type));
-        let second = async { ask(second_type?).await.ok() };
-        match tokio::join!(ask(record_type), second) {
+        let query = |record_type| query_servers(conf, Query::query(name.clone(), record_type));
+        let second = async { query(second_type?).await.ok() };
+        match tokio::join!(query(record_type), second) {
             (Ok(first), second) => return Ok([first, second.unwrap_or_default()].concat()),
             (Err(_), Some(second)) => return Ok(second),
             (Err(error), None) => last = error,
@@ -103,7 +103,7 @@ pub async fn lookup(
 /// The address has no name, or no server answers. The message matches Go's.
 pub async fn lookup_address(conf: &ResolvConf, address: IpAddr) -> Result<Vec<String>, String> {
     let name = Name::from(address);
-    let records = ask_servers(conf, Query::query(name.clone(), RecordType::PTR)).await;
+    let records = query_servers(conf, Query::query(name.clone(), RecordType::PTR)).await;
     let records = records.map_err(|error| error.describe(&name.to_ascii()))?;
     let names = records.iter().filter_map(|record| match record {
         RData::PTR(name) => Some(name.0.to_ascii()),
@@ -112,11 +112,11 @@ pub async fn lookup_address(conf: &ResolvConf, address: IpAddr) -> Result<Vec<St
     Ok(names.collect())
 }
 
-async fn ask_servers(conf: &ResolvConf, query: Query) -> Result<Vec<RData>, LookupError> {
+async fn query_servers(conf: &ResolvConf, query: Query) -> Result<Vec<RData>, LookupError> {
     let mut last = LookupError::no_such_host(conf);
     for _ in 0..conf.attempts {
         for &server in &conf.servers {
-            match ask_server(conf, server, &query).await {
+            match query_server(conf, server, &query).await {
                 Ok(records) => return Ok(records),
                 Err(failure @ Failure::NoSuchHost) => return Err(LookupError { server, failure }),
                 Err(failure) => last = LookupError { server, failure },
@@ -126,7 +126,7 @@ async fn ask_servers(conf: &ResolvConf, query: Query) -> Result<Vec<RData>, Look
     Err(last)
 }
 
-async fn ask_server(
+async fn query_server(
     conf: &ResolvConf,
     server: SocketAddr,
     query: &Query,
@@ -158,8 +158,8 @@ fn records(response: Message, record_type: RecordType) -> Result<Vec<RData>, Fai
     }
     // Do not filter by name. The server may have followed CNAME aliases, so the records can have a different name.
     let answers = response.answers.into_iter().map(|record| record.data);
-    let found: Vec<_> = answers.filter(|data| data.record_type() == record_type).collect();
-    if found.is_empty() { Err(Failure::NoSuchHost) } else { Ok(found) }
+    let matching: Vec<_> = answers.filter(|data| data.record_type() == record_type).collect();
+    if matching.is_empty() { Err(Failure::NoSuchHost) } else { Ok(matching) }
 }
 
 async fn exchange(
@@ -185,9 +185,9 @@ async fn over_udp(
     request: &Message,
     bytes: &[u8],
 ) -> io::Result<Option<Message>> {
-    let any: IpAddr =
+    let unspecified: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = UdpSocket::bind((unspecified, 0)).await?;
     socket.connect(server).await?;
     socket.send(bytes).await?;
     let mut buffer = vec![0; UDP_BUFFER_BYTES];

@@ -8,10 +8,10 @@ const OPEN_MAX: u64 = 10_240;
 /// Raises the limit of open files to the maximum that the system allows, as Go's runtime does.
 pub fn raise_descriptors() {
     let limit = getrlimit(Resource::Nofile);
-    let wanted = target_limit(limit.current, limit.maximum);
-    if limit.current != wanted {
-        let all = Rlimit { current: wanted, maximum: limit.maximum };
-        if let Err(error) = setrlimit(Resource::Nofile, all) {
+    let target = target_limit(limit.current, limit.maximum);
+    if limit.current != target {
+        let raised = Rlimit { current: target, maximum: limit.maximum };
+        if let Err(error) = setrlimit(Resource::Nofile, raised) {
             tracing::warn!(error = %error, "cannot raise the limit of open files");
         }
     }

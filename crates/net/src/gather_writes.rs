@@ -81,8 +81,8 @@ impl<S: AsyncRead + Unpin> BufferedSocket<S> {
             let state = &mut *self.0.borrow_mut();
             while state.peeked.len() < text.len() && text.starts_with(&state.peeked) {
                 let mut part = [0; 32];
-                let most = (text.len() - state.peeked.len()).min(part.len());
-                let mut part = ReadBuf::new(&mut part[..most]);
+                let max_len = (text.len() - state.peeked.len()).min(part.len());
+                let mut part = ReadBuf::new(&mut part[..max_len]);
                 ready!(Pin::new(&mut state.stream).poll_read(cx, &mut part))?;
                 if part.filled().is_empty() {
                     return Poll::Ready(Ok(false));
@@ -324,10 +324,10 @@ mod tests {
 
     use super::*;
 
-    /// A stream that counts its writes, and accepts at most `most` bytes in each.
+    /// A stream that counts its writes, and accepts at most `max_write` bytes in each.
     struct Counting<S> {
         stream: S,
-        most: usize,
+        max_write: usize,
         writes: Rc<RefCell<usize>>,
     }
 
@@ -338,7 +338,7 @@ mod tests {
             bytes: &[u8],
         ) -> Poll<io::Result<usize>> {
             *self.writes.borrow_mut() += 1;
-            let count = bytes.len().min(self.most);
+            let count = bytes.len().min(self.max_write);
             Pin::new(&mut self.stream).poll_write(cx, &bytes[..count])
         }
 
@@ -352,11 +352,11 @@ mod tests {
     }
 
     /// Writes `parts` in one poll, with a flush after each part. Returns the received bytes and the number of writes.
-    async fn send(parts: Vec<Vec<u8>>, most: usize, pipe: usize) -> (Vec<u8>, usize) {
-        let (near, mut far) = tokio::io::duplex(pipe);
+    async fn send(parts: Vec<Vec<u8>>, max_write: usize, pipe: usize) -> (Vec<u8>, usize) {
+        let (local, mut remote) = tokio::io::duplex(pipe);
         let writes = Rc::new(RefCell::new(0));
         let socket =
-            BufferedSocket::new(Counting { stream: near, most, writes: Rc::clone(&writes) });
+            BufferedSocket::new(Counting { stream: local, max_write, writes: Rc::clone(&writes) });
         let mut handle = socket.handle();
         let mut connection = Box::pin(async move {
             for part in parts {
@@ -365,38 +365,38 @@ mod tests {
             }
             handle.shutdown().await
         });
-        let mut arrived = Vec::new();
+        let mut received = Vec::new();
         let (sent, read) = tokio::join!(
             run_buffered::<_, _, io::Error>(&socket, connection.as_mut()),
-            far.read_to_end(&mut arrived)
+            remote.read_to_end(&mut received)
         );
-        sent.expect("sent");
-        read.expect("read");
-        assert!(socket.0.borrow().send_buf.bytes.capacity() == 0, "nothing is held at rest");
+        sent.expect("the write succeeds");
+        read.expect("the read succeeds");
+        assert!(socket.0.borrow().send_buf.bytes.capacity() == 0, "an idle socket holds no buffer");
         let count = *writes.borrow();
-        (arrived, count)
+        (received, count)
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn the_frames_of_a_turn_leave_in_one_write() {
         let parts: Vec<Vec<u8>> = (0..100).map(|n| vec![n; 300]).collect();
-        let (arrived, writes) = send(parts.clone(), usize::MAX, 1 << 20).await;
-        assert_eq!((arrived, writes), (parts.concat(), 1));
+        let (received, writes) = send(parts.clone(), usize::MAX, 1 << 20).await;
+        assert_eq!((received, writes), (parts.concat(), 1));
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn what_the_kernel_does_not_take_at_once_arrives_in_order() {
         let parts: Vec<Vec<u8>> = (0..40).map(|n| vec![n; 10_000]).collect();
-        for (most, pipe) in [(usize::MAX, 777), (1000, 1 << 20), (77, 99)] {
-            let (arrived, _) = send(parts.clone(), most, pipe).await;
-            assert!(arrived == parts.concat(), "most {most}, pipe {pipe}");
+        for (max_write, pipe) in [(usize::MAX, 777), (1000, 1 << 20), (77, 99)] {
+            let (received, _) = send(parts.clone(), max_write, pipe).await;
+            assert!(received == parts.concat(), "max write {max_write}, pipe {pipe}");
         }
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn what_the_stream_keeps_by_itself_is_flushed_at_the_end_of_the_turn() {
-        let (near, mut far) = tokio::io::duplex(7);
-        let socket = BufferedSocket::new(tokio::io::BufWriter::new(near));
+        let (local, mut remote) = tokio::io::duplex(7);
+        let socket = BufferedSocket::new(tokio::io::BufWriter::new(local));
         let mut handle = socket.handle();
         let mut connection = Box::pin(async move {
             handle.write_all(b"a longer answer").await?;
@@ -404,16 +404,16 @@ mod tests {
         });
         let mut response = [0; 15];
         tokio::select! {
-            _ = run_buffered::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("it waits for ever"),
-            read = far.read_exact(&mut response) => assert_eq!(read.expect("read"), 15),
+            _ = run_buffered::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("the connection future never completes"),
+            read = remote.read_exact(&mut response) => assert_eq!(read.expect("the read succeeds"), 15),
         }
         assert_eq!(&response, b"a longer answer");
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn a_turn_that_ends_waiting_leaves_nothing_behind() {
-        let (near, mut far) = tokio::io::duplex(1 << 20);
-        let socket = BufferedSocket::new(near);
+        let (local, mut remote) = tokio::io::duplex(1 << 20);
+        let socket = BufferedSocket::new(local);
         let mut handle = socket.handle();
         let mut connection = Box::pin(async move {
             handle.write_all(b"answer").await?;
@@ -421,8 +421,8 @@ mod tests {
         });
         let mut response = [0; 6];
         tokio::select! {
-            _ = run_buffered::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("it waits for ever"),
-            read = far.read_exact(&mut response) => assert_eq!(read.expect("read"), 6),
+            _ = run_buffered::<_, _, io::Error>(&socket, connection.as_mut()) => unreachable!("the connection future never completes"),
+            read = remote.read_exact(&mut response) => assert_eq!(read.expect("the read succeeds"), 6),
         }
         assert_eq!(&response, b"answer");
     }

@@ -59,8 +59,8 @@ fn plain(body: String) -> Response<Body> {
 }
 
 fn index() -> Response<Body> {
-    let rows = PROFILES.map(|(name, what)| {
-        format!("<tr><td><a href=\"{name}\">{name}</a></td><td>{what}</td></tr>\n")
+    let rows = PROFILES.map(|(name, description)| {
+        format!("<tr><td><a href=\"{name}\">{name}</a></td><td>{description}</td></tr>\n")
     });
     let page = format!(
         "<html><head><title>{PREFIX}</title></head><body>\n<p>{PREFIX}</p>\n<table>\n{}</table>\n</body></html>\n",
@@ -244,8 +244,8 @@ impl Profile {
     }
 
     fn intern(&mut self, text: &str) -> i64 {
-        let known = self.strings.iter().position(|known| known == text);
-        let index = known.unwrap_or_else(|| {
+        let index = self.strings.iter().position(|string| string == text);
+        let index = index.unwrap_or_else(|| {
             self.strings.push(text.to_owned());
             self.strings.len() - 1
         });
@@ -255,8 +255,8 @@ impl Profile {
     /// The id of the location with this name.
     fn location_id(&mut self, name: &str) -> u64 {
         let name = self.intern(name);
-        if let Some(known) = self.function.iter().find(|function| function.name == name) {
-            return known.id;
+        if let Some(existing) = self.function.iter().find(|function| function.name == name) {
+            return existing.id;
         }
         let id = self.function.len() as u64 + 1;
         self.function.push(Function { id, name });
@@ -284,7 +284,10 @@ mod tests {
         };
         assert_eq!(parse_thread_stat(stat), Some(expected));
         assert_eq!(parse_thread_stat("12 (a"), None);
-        assert!(threads().values().any(|thread| !thread.name.is_empty()), "of this process");
+        assert!(
+            threads().values().any(|thread| !thread.name.is_empty()),
+            "this process has a named thread"
+        );
     }
 
     #[test]
@@ -308,11 +311,15 @@ mod tests {
             };
             (sample.location.iter().map(name).collect::<Vec<_>>(), sample.value[0])
         };
-        let found: Vec<_> = profile.sample.iter().map(stack).collect();
+        let stacks: Vec<_> = profile.sample.iter().map(stack).collect();
         assert_eq!(
-            found,
+            stacks,
             [(vec!["user", "raft"], 30_000_000), (vec!["system", "raft"], 10_000_000)]
         );
-        assert_eq!((profile.function.len(), profile.location.len()), (3, 3), "each name once");
+        assert_eq!(
+            (profile.function.len(), profile.location.len()),
+            (3, 3),
+            "each name is stored once"
+        );
     }
 }

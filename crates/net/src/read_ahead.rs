@@ -60,8 +60,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
                 let mut scratch = ReadBuf::new(scratch);
                 ready!(Pin::new(&mut self.socket).poll_read(cx, &mut scratch))?;
                 let read = scratch.filled();
-                let (wanted, rest) = read.split_at(read.len().min(buffer.remaining()));
-                buffer.put_slice(wanted);
+                let (delivered, rest) = read.split_at(read.len().min(buffer.remaining()));
+                buffer.put_slice(delivered);
                 self.unread = Bytes::copy_from_slice(rest);
                 Poll::Ready(Ok(()))
             });

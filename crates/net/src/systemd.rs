@@ -53,9 +53,9 @@ mod tests {
         let name = format!("etched-notify-{}", std::process::id());
         let address = abstract_address(name.as_bytes()).expect("a short name");
         let daemon = UnixDatagram::bind_addr(&address).expect("a free name");
-        send(OsStr::new(&format!("@{name}"))).expect("somebody listens");
-        let mut said = [0; 32];
-        let length = daemon.recv(&mut said).expect("a datagram");
-        assert_eq!(&said[..length], READY);
+        send(OsStr::new(&format!("@{name}"))).expect("the socket has a listener");
+        let mut received = [0; 32];
+        let length = daemon.recv(&mut received).expect("a datagram");
+        assert_eq!(&received[..length], READY);
     }
 }

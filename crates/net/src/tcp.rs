@@ -143,14 +143,17 @@ mod tests {
     use super::*;
 
     fn port(listener: &TcpListener) -> u16 {
-        listener.local_addr().expect("bound").port()
+        listener.local_addr().expect("the listener is bound").port()
     }
 
     #[tokio::test]
     async fn a_mapped_address_listens_on_its_ipv4_address() {
         for name in ["[::ffff:127.0.0.1]:0", "[::ffff:7f00:1]:0"] {
             let listener = bind(name, false).expect(name);
-            assert_eq!(listener.local_addr().expect("bound").ip(), Ipv4Addr::LOCALHOST);
+            assert_eq!(
+                listener.local_addr().expect("the listener is bound").ip(),
+                Ipv4Addr::LOCALHOST
+            );
         }
     }
 

@@ -35,12 +35,12 @@ impl Discovery {
         if domain.is_empty() {
             return Ok(Vec::new());
         }
-        let found =
+        let discovered =
             find_client_urls(domain, &self.service_suffix).await.map_err(StartError::line)?;
-        let endpoints: Vec<&str> = found.iter().map(|found| &*found.url).collect();
+        let endpoints: Vec<&str> = discovered.iter().map(|entry| &*entry.url).collect();
         tracing::info!("srv-server" = domain, ?endpoints, "discovered cluster from SRV");
         if self.insecure {
-            return Ok(found);
+            return Ok(discovered);
         }
         tracing::info!("srv-server" = domain, ?endpoints, "validating discovered SRV endpoints");
         let (valid, errors) = self.validate(&endpoints).await;
@@ -59,7 +59,7 @@ impl Discovery {
                 "failed to validate discovered endpoints"
             );
         }
-        Ok(found.into_iter().filter(|found| valid.contains(&found.url)).collect())
+        Ok(discovered.into_iter().filter(|entry| valid.contains(&entry.url)).collect())
     }
 
     /// Returns the TLS endpoints that accept a connection, and an error message for each other endpoint.

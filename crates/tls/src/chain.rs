@@ -126,12 +126,12 @@ impl Search<'_> {
         let intermediates = candidates(self.sent, last).map(|issuer| (issuer, false));
         let mut reason = Rejection::UnknownAuthority;
         for (issuer, is_root) in roots.chain(intermediates) {
-            let left = self.signature_checks_left.checked_sub(1);
-            self.signature_checks_left = left.ok_or(Rejection::TooManySignatureChecks)?;
-            let longer = [chain, &[issuer]].concat();
+            let remaining = self.signature_checks_left.checked_sub(1);
+            self.signature_checks_left = remaining.ok_or(Rejection::TooManySignatureChecks)?;
+            let extended = [chain, &[issuer]].concat();
             let result = self.check_issuer(chain, issuer, is_root).and_then(|()| match is_root {
-                true => self.check_chain(&longer),
-                false => self.extend(&longer),
+                true => self.check_chain(&extended),
+                false => self.extend(&extended),
             });
             match result {
                 Ok(()) => return Ok(()),
@@ -165,7 +165,7 @@ impl Search<'_> {
         issuer.check_critical()?;
         issuer.fields.check_time(self.now)?;
         let intermediates = chain.len() as u64 - 1;
-        if issuer.extensions.path_length.is_some_and(|most| intermediates > most) {
+        if issuer.extensions.path_length.is_some_and(|max| intermediates > max) {
             return Err(Rejection::TooManyIntermediates);
         }
         Ok(())
@@ -186,18 +186,18 @@ impl Search<'_> {
 /// Returns the certificates whose subject matches the issuer of `issued`. Key identifiers are used only to sort the
 /// result, not to filter it.
 fn candidates<'a, 'b>(
-    all: &'a [Certificate<'b>],
+    pool: &'a [Certificate<'b>],
     issued: &Certificate<'_>,
 ) -> std::vec::IntoIter<&'a Certificate<'b>> {
-    let wanted = issued.extensions.authority_key_id;
-    let mut found: Vec<_> =
-        all.iter().filter(|one| one.fields.subject == issued.fields.issuer).collect();
-    found.sort_by_key(|one| match one.extensions.subject_key_id {
-        id if id == wanted => 0,
-        id if id.is_empty() || wanted.is_empty() => 1,
+    let authority_key_id = issued.extensions.authority_key_id;
+    let mut matching: Vec<_> =
+        pool.iter().filter(|candidate| candidate.fields.subject == issued.fields.issuer).collect();
+    matching.sort_by_key(|candidate| match candidate.extensions.subject_key_id {
+        id if id == authority_key_id => 0,
+        id if id.is_empty() || authority_key_id.is_empty() => 1,
         _ => 2,
     });
-    found.into_iter()
+    matching.into_iter()
 }
 
 /// Whether the chain already contains a certificate with the same subject, key and alternative names as `issuer`.

@@ -50,11 +50,11 @@ struct LoadedConfig {
 }
 
 impl LoadedConfig {
-    /// Reloads the files that have changed. If `places` is given, also reloads the system CAs from those paths.
-    fn refresh(&mut self, places: Option<&[PathBuf]>) {
+    /// Reloads the files that have changed. If `search_paths` is given, also reloads the system CAs from those paths.
+    fn refresh(&mut self, search_paths: Option<&[PathBuf]>) {
         let mut changed = self.credentials.refresh();
-        if let (Some(places), Some(roots)) = (places, &mut self.system) {
-            changed |= roots.refresh(|| Ok(Arc::new(system_roots::load(places))));
+        if let (Some(search_paths), Some(roots)) = (search_paths, &mut self.system) {
+            changed |= roots.refresh(|| Ok(Arc::new(system_roots::load(search_paths))));
         }
         if changed {
             self.config = None;
@@ -76,14 +76,14 @@ impl Client {
     /// [`Error`]: the first file that cannot be used.
     pub fn new(info: &TlsInfo, skip_verify: bool) -> Result<Self, Error> {
         let provider = suites::provider(info)?;
-        let own = match info.client_pair()? {
+        let key_pair = match info.client_pair()? {
             Some(pair) => Some(pair),
             None if info.is_empty() => None,
             None => Some(info.pair()?),
         };
         let trusted = info.trusted_ca_file.as_deref().filter(|_| !skip_verify);
         let system = (trusted.is_none() && !skip_verify).then(system_roots::search_paths);
-        let credentials = Credentials::new(info, own, trusted, Purpose::Client, &provider)?;
+        let credentials = Credentials::new(info, key_pair, trusted, Purpose::Client, &provider)?;
         credentials.log_ignored_authorities();
         let allowed = AllowedNames::new(info);
         let versions = suites::versions(info);
@@ -125,12 +125,12 @@ impl Client {
     /// The files have changed, and no valid configuration can be built from them.
     pub fn config(&self) -> Result<Arc<ClientConfig>, Error> {
         let mut thread = locked(&self.current);
-        let places = self.system.clone();
-        let current = thread.update(move |loaded| loaded.refresh(places.as_deref()));
+        let search_paths = self.system.clone();
+        let current = thread.update(move |loaded| loaded.refresh(search_paths.as_deref()));
         // The first load has no previous value to fall back on, so it has no timeout.
-        if let (Some(places), None) = (&self.system, &current.system) {
-            let paths: Vec<_> = places.iter().map(PathBuf::as_path).collect();
-            let load = || Ok(Arc::new(system_roots::load(places)));
+        if let (Some(search_paths), None) = (&self.system, &current.system) {
+            let paths: Vec<_> = search_paths.iter().map(PathBuf::as_path).collect();
+            let load = || Ok(Arc::new(system_roots::load(search_paths)));
             current.system = Some(Reloadable::new(&paths, load)?);
         }
         let config = match current.config.take() {
@@ -153,7 +153,9 @@ impl Client {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match current.credentials.certified_key().cloned() {
-            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+            Some(key_pair) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key_pair)))
+            }
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"http/1.1".to_vec()];

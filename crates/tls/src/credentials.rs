@@ -50,16 +50,16 @@ pub(crate) struct RenewalPolicy {
 }
 
 impl Credentials {
-    /// Loads the CA file, and the certificate and key at the paths in `own`. `purpose` says whether the certificate is
-    /// presented by a client or by a server.
+    /// Loads the CA file, and the certificate and key at the paths in `pair_paths`. `purpose` says whether the
+    /// certificate is presented by a client or by a server.
     pub(crate) fn new(
         info: &TlsInfo,
-        own: Option<(&Path, &Path)>,
+        pair_paths: Option<(&Path, &Path)>,
         trusted: Option<&Path>,
         purpose: Purpose,
         provider: &Arc<CryptoProvider>,
     ) -> Result<Self, Error> {
-        let pair = own.map(|(cert, key)| {
+        let pair = pair_paths.map(|(cert, key)| {
             let pair = Reloadable::new(&[cert, key], || files::load_key_pair(cert, key, provider));
             pair.map(|pair| (cert.to_owned(), key.to_owned(), pair))
         });
@@ -124,10 +124,11 @@ impl Credentials {
                 roots.retry();
             }
             let old = Arc::clone(roots.value());
-            let own = self.pair.as_ref().map(|(cert, key, pair)| (&**cert, &**key, pair.value()));
+            let local_pair =
+                self.pair.as_ref().map(|(cert, key, pair)| (&**cert, &**key, pair.value()));
             changed |= roots.refresh(|| {
                 let new = Roots::load(path)?;
-                match rules.roots_regression(&old, &new, own) {
+                match rules.roots_regression(&old, &new, local_pair) {
                     Some(reason) => Err(unfit(path, reason.to_owned())),
                     None => Ok(Arc::new(new)),
                 }
@@ -154,11 +155,13 @@ impl Credentials {
     }
 
     pub(crate) fn report(&self) -> Report {
-        let chain = self.certified_key().into_iter().flat_map(|own| &own.cert);
+        let chain = self.certified_key().into_iter().flat_map(|key| &key.cert);
         Report {
             own: chain.filter_map(Expiry::from_der).min(),
             authorities: self.roots().map(|roots| roots.expiries()).unwrap_or_default(),
-            lacks_valid_authority: self.roots().is_some_and(|it| !it.has_valid(UnixTime::now())),
+            lacks_valid_authority: self
+                .roots()
+                .is_some_and(|roots| !roots.has_valid(UnixTime::now())),
             callers: Vec::new(),
             has_refused_files: self.pair.as_ref().is_some_and(|(.., pair)| pair.has_failed())
                 || self.roots.as_ref().is_some_and(|(_, roots)| roots.has_failed()),
@@ -171,7 +174,7 @@ impl RenewalPolicy {
         &self,
         old: &Roots,
         new: &Roots,
-        own: Option<(&Path, &Path, &KeyPair)>,
+        local_pair: Option<(&Path, &Path, &KeyPair)>,
     ) -> Option<&'static str> {
         let now = UnixTime::now();
         if !old.has_valid(now) {
@@ -191,16 +194,16 @@ impl RenewalPolicy {
         if !new.has_valid(now) {
             return Some("each CA of the file has expired or is not yet valid");
         }
-        let (cert, key, pair) = own.filter(|_| self.expected.is_mutual)?;
+        let (cert, key, pair) = local_pair.filter(|_| self.expected.is_mutual)?;
         let trusts = |roots, chain: &[_]| self.verification_error(roots, chain).is_none();
         let in_use = &pair.certified.cert;
-        let fits = !trusts(old, in_use)
+        let is_acceptable = !trusts(old, in_use)
             || trusts(new, in_use)
             || files::load_key_pair(cert, key, &self.provider).is_ok_and(|renewed| {
                 trusts(new, &renewed.certified.cert)
                     && self.pair_regression(pair, &renewed, Some(new)).is_none()
             });
-        (!fits).then_some("no CA of the file has signed the certificate of this member")
+        (!is_acceptable).then_some("no CA of the file has signed the certificate of this member")
     }
 
     fn pair_regression(

@@ -37,7 +37,7 @@ pub struct Expiry {
     /// organization and the serial number.
     pub name: String,
     /// The certificate's total lifetime in seconds.
-    life: i64,
+    lifetime: i64,
 }
 
 /// The certificate status of a TLS server or client.
@@ -73,8 +73,8 @@ impl Expiry {
         });
         let is_plain = |letter: char| letter.is_alphanumeric() || " .:@/_-*+()".contains(letter);
         let name = name.chars().map(|letter| if is_plain(letter) { letter } else { '?' });
-        let life = fields.not_after - fields.not_before;
-        Some(Self { time: fields.not_after, name: name.take(NAME_MAX).collect(), life })
+        let lifetime = fields.not_after - fields.not_before;
+        Some(Self { time: fields.not_after, name: name.take(NAME_MAX).collect(), lifetime })
     }
 
     /// Seconds until the expiry; negative after it.
@@ -84,7 +84,8 @@ impl Expiry {
 
     /// Whether the expiry is close enough to warn about.
     pub fn is_near(&self) -> bool {
-        self.left() < if self.life <= SHORT_LIFETIME { self.life / 4 } else { WARNING_PERIOD }
+        self.left()
+            < if self.lifetime <= SHORT_LIFETIME { self.lifetime / 4 } else { WARNING_PERIOD }
     }
 
     /// Returns the expiry time in RFC 3339 format, in UTC.
@@ -95,11 +96,11 @@ impl Expiry {
 }
 
 /// Selects the earliest expiries for a report, at most one per name.
-pub(crate) fn earliest<'a>(all: impl Iterator<Item = &'a Expiry>) -> Vec<Expiry> {
-    let mut all = all.collect::<Vec<_>>();
+pub(crate) fn earliest<'a>(expiries: impl Iterator<Item = &'a Expiry>) -> Vec<Expiry> {
+    let mut expiries = expiries.collect::<Vec<_>>();
     let mut chosen = Vec::<Expiry>::new();
-    all.sort();
-    for expiry in all {
+    expiries.sort();
+    for expiry in expiries {
         if chosen.len() < REPORTED_MAX && chosen.iter().all(|other| other.name != expiry.name) {
             chosen.push(expiry.clone());
         }
@@ -134,26 +135,26 @@ impl Caller {
 
 impl CallerCertificates {
     pub(crate) fn insert(&mut self, expiry: Expiry, address: Option<IpAddr>) -> Presence {
-        let is_same = |known: &Caller| known.address == address && known.expiry.name == expiry.name;
+        let is_same = |entry: &Caller| entry.address == address && entry.expiry.name == expiry.name;
         let before = self.0.iter().position(is_same).map(|at| self.0.swap_remove(at));
-        let presence = before.map(|known| known.presence).unwrap_or_default();
-        self.0.retain_mut(|known| {
-            known.is_last &= known.expiry.name != expiry.name;
-            known.is_relevant()
+        let presence = before.map(|entry| entry.presence).unwrap_or_default();
+        self.0.retain_mut(|entry| {
+            entry.is_last &= entry.expiry.name != expiry.name;
+            entry.is_relevant()
         });
         // A short-lived certificate is often made for one job, and is meant to expire.
-        if expiry.life > SHORT_LIFETIME || expiry.is_near() {
+        if expiry.lifetime > SHORT_LIFETIME || expiry.is_near() {
             self.0.push(Caller { expiry, address, presence: presence.clone(), is_last: true });
         }
         if self.0.len() > CALLERS_MAX {
-            self.0.sort_by_key(|known| known.expiry.time);
+            self.0.sort_by_key(|entry| entry.expiry.time);
             self.0.pop();
         }
         presence
     }
 
     pub(crate) fn near_expiry(&mut self) -> Vec<Expiry> {
-        self.0.retain(|known| known.is_relevant() && known.expiry.left() > -DAY);
-        earliest(self.0.iter().map(|known| &known.expiry).filter(|expiry| expiry.is_near()))
+        self.0.retain(|entry| entry.is_relevant() && entry.expiry.left() > -DAY);
+        earliest(self.0.iter().map(|entry| &entry.expiry).filter(|expiry| expiry.is_near()))
     }
 }

@@ -26,19 +26,19 @@ pub struct FileThread<T> {
     pub value: T,
     name: &'static str,
     thread: Option<(Sender<Job>, JoinHandle<()>)>,
-    late: Option<Receiver<T>>,
+    pending_result: Option<Receiver<T>>,
 }
 
 impl<T: Clone + Send + 'static> FileThread<T> {
     /// `name` is the name of the thread, and appears in the log.
     pub fn new(name: &'static str, value: T) -> Self {
-        Self { value, name, thread: None, late: None }
+        Self { value, name, thread: None, pending_result: None }
     }
 
     /// Runs `work` on a copy of the value on the background thread, and waits up to a quarter of a second for the
     /// result. Does nothing while a late update is still running.
     pub fn update(&mut self, work: impl FnOnce(&mut T) + Send + 'static) -> &mut T {
-        match self.late.as_ref().map(Receiver::try_recv) {
+        match self.pending_result.as_ref().map(Receiver::try_recv) {
             Some(Err(TryRecvError::Empty)) => return &mut self.value,
             Some(Ok(value)) => self.value = value,
             Some(Err(TryRecvError::Disconnected)) | None => {}
@@ -52,8 +52,8 @@ impl<T: Clone + Send + 'static> FileThread<T> {
         }));
         if let Some(value) = (0..WAITS_MAX).find_map(|_| result.recv_timeout(WAIT).ok()) {
             self.value = value;
-            self.late = None;
-        } else if self.late.replace(result).is_none() {
+            self.pending_result = None;
+        } else if self.pending_result.replace(result).is_none() {
             tracing::warn!(
                 reader = self.name,
                 "a file system answers late; what was read before stays in use"
@@ -82,7 +82,7 @@ impl<T> Drop for FileThread<T> {
         if let Some((jobs, thread)) = self.thread.take() {
             drop(jobs);
             // Do not join the thread during a late update, which may never finish.
-            if self.late.is_none() {
+            if self.pending_result.is_none() {
                 let _ = thread.join();
             }
         }

@@ -196,7 +196,7 @@ mod tests {
         let certificate = block("CERTIFICATE", "AAEC");
         let encrypted = block("ENCRYPTED PRIVATE KEY", "AAEC");
         let headers = "Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\nAAEC";
-        for (text, wanted) in [
+        for (text, expected) in [
             (format!("{certificate}{encrypted}"), "is encrypted"),
             (encrypted, "is encrypted"),
             (block("RSA PRIVATE KEY", headers), "is encrypted"),
@@ -207,7 +207,7 @@ mod tests {
             let chain = block("CERTIFICATE", "AAEC");
             let chain = pem::blocks(chain.as_bytes());
             let pair = pair_with_key(&chain, text.as_bytes(), &aws_lc_rs::default_provider());
-            assert!(pair.err().unwrap().contains(wanted), "{text}");
+            assert!(pair.err().unwrap().contains(expected), "{text}");
         }
     }
 }

@@ -55,10 +55,10 @@ fn chain() -> Chain {
 /// Fuzzes the chain that an unauthenticated client sends: a leaf with a two-byte length prefix, then an intermediate.
 #[test]
 fn fuzzed_chains_of_clients_are_good_or_refused() {
-    let made = chain();
+    let generated = chain();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("ca.pem");
-    std::fs::write(&path, made.root.pem()).unwrap();
+    std::fs::write(&path, generated.root.pem()).unwrap();
     let verifier = ClientVerifier {
         roots: Arc::new(Roots::load(&path).unwrap()),
         revocation: Revocation::Listed(Arc::new(RevocationList::default())),
@@ -69,14 +69,14 @@ fn fuzzed_chains_of_clients_are_good_or_refused() {
         algorithms: aws_lc_rs::default_provider().signature_verification_algorithms,
         hello: None,
     };
-    let seed = |leaf: &[u8], between: &[u8]| {
-        [&(leaf.len() as u16).to_be_bytes()[..], leaf, between].concat()
+    let seed = |leaf: &[u8], intermediate: &[u8]| {
+        [&(leaf.len() as u16).to_be_bytes()[..], leaf, intermediate].concat()
     };
-    let leaf = made.leaf.der();
-    let between = made.intermediate.der();
-    let root = made.root.der();
-    let seeds = [seed(leaf, between), seed(root, between), seed(between, root)];
-    let mut taken = 0;
+    let leaf = generated.leaf.der();
+    let intermediate = generated.intermediate.der();
+    let root = generated.root.der();
+    let seeds = [seed(leaf, intermediate), seed(root, intermediate), seed(intermediate, root)];
+    let mut accepted = 0;
     Target::new(DIRECTORY, "chains").seeds(seeds).memory(256 << 10, 64).run(|input| {
         let Some((length, rest)) = input.split_first_chunk::<2>() else { return 0 };
         let length = usize::from(u16::from_be_bytes(*length)).min(rest.len());
@@ -86,15 +86,15 @@ fn fuzzed_chains_of_clients_are_good_or_refused() {
         let identity = Identity::from_der(&sent);
         match verifier.verify_client_cert(&sent, std::slice::from_ref(&next), UnixTime::now()) {
             Ok(_) => {
-                taken += 1;
+                accepted += 1;
                 assert_eq!(
                     identity.ok().map(|identity| identity.common_name),
                     Some("alice".to_owned())
                 );
                 assert_eq!(
                     (&sent, next.as_ref()),
-                    (leaf, between.as_ref()),
-                    "a signed one was changed"
+                    (leaf, intermediate.as_ref()),
+                    "a modified certificate was accepted"
                 );
                 1
             }
@@ -103,7 +103,7 @@ fn fuzzed_chains_of_clients_are_good_or_refused() {
             }
         }
     });
-    assert!(taken > 0);
+    assert!(accepted > 0);
 }
 
 /// Fuzzes the ClientHello, which arrives before any authentication.
@@ -136,30 +136,30 @@ fn fuzzed_first_messages_are_shown_without_a_name_or_not_at_all() {
 /// The first byte selects the file type, and the rest is the file's content.
 #[test]
 fn fuzzed_files_are_read_or_refused() {
-    let made = chain();
+    let generated = chain();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("file");
     let cert = directory.path().join("cert.pem");
-    std::fs::write(&cert, made.leaf.pem()).unwrap();
+    std::fs::write(&cert, generated.leaf.pem()).unwrap();
     let provider = aws_lc_rs::default_provider();
     let seeds = [
-        [&[0][..], made.root.pem().as_bytes(), made.leaf.pem().as_bytes()].concat(),
-        [&[1][..], &made.revoked].concat(),
-        [&[2][..], made.key.serialize_pem().as_bytes()].concat(),
+        [&[0][..], generated.root.pem().as_bytes(), generated.leaf.pem().as_bytes()].concat(),
+        [&[1][..], &generated.revoked].concat(),
+        [&[2][..], generated.key.serialize_pem().as_bytes()].concat(),
     ];
     let words =
         ["-----BEGIN CERTIFICATE-----\n", "-----END CERTIFICATE-----\n", "-----BEGIN ", "\n", "="];
     Target::new(DIRECTORY, "files").seeds(seeds).dictionary(&words).memory(256 << 10, 64).run(
         |input| {
-            let Some((which, content)) = input.split_first() else { return 0 };
+            let Some((selector, content)) = input.split_first() else { return 0 };
             std::fs::write(&path, content).unwrap();
-            let result = match which % 3 {
+            let result = match selector % 3 {
                 0 => Roots::load(&path).map(|roots| roots.subjects().len()),
                 1 => RevocationList::load(&path).map(|list| usize::from(list.contains(&[1]))),
                 _ => files::load_key_pair(&cert, &path, &provider).map(|_| 2),
             };
             match result {
-                Ok(count) => shape(&[1, usize::from(*which % 3), count]),
+                Ok(count) => shape(&[1, usize::from(*selector % 3), count]),
                 Err(error) => outcome(error.to_string().rsplit(": ").next().unwrap_or_default()),
             }
         },

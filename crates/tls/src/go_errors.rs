@@ -117,7 +117,8 @@ const CUSTOM_REASON_MARKER: &str = "reason.invalid";
 /// Rejects a certificate with a custom reason, and with the "bad certificate" alert that Go sends. rustls derives the
 /// alert from the error. `NotValidForNameContext` is the only error that maps to this alert and can carry text.
 pub(crate) fn bad_certificate(reason: String) -> RustlsError {
-    let expected = ServerName::try_from(CUSTOM_REASON_MARKER).expect("it is a name");
+    let expected =
+        ServerName::try_from(CUSTOM_REASON_MARKER).expect("the marker is a valid server name");
     CertificateError::NotValidForNameContext { expected, presented: vec![reason] }.into()
 }
 
@@ -186,23 +187,23 @@ pub fn describe_error(error: &RustlsError) -> String {
 }
 
 fn describe_certificate_error(problem: &CertificateError) -> String {
-    const OUT_OF_TIME: &str = "x509: certificate has expired or is not yet valid";
+    const NOT_VALID_NOW: &str = "x509: certificate has expired or is not yet valid";
     match problem {
         CertificateError::ExpiredContext { time, not_after } => {
             format!(
-                "{OUT_OF_TIME}: current time {} is after {}",
+                "{NOT_VALID_NOW}: current time {} is after {}",
                 format_rfc3339(*time),
                 format_rfc3339(*not_after)
             )
         }
         CertificateError::NotValidYetContext { time, not_before } => {
             format!(
-                "{OUT_OF_TIME}: current time {} is before {}",
+                "{NOT_VALID_NOW}: current time {} is before {}",
                 format_rfc3339(*time),
                 format_rfc3339(*not_before)
             )
         }
-        CertificateError::Expired | CertificateError::NotValidYet => OUT_OF_TIME.to_owned(),
+        CertificateError::Expired | CertificateError::NotValidYet => NOT_VALID_NOW.to_owned(),
         CertificateError::UnknownIssuer => {
             "x509: certificate signed by unknown authority".to_owned()
         }
@@ -210,13 +211,13 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
             "x509: certificate specifies an incompatible key usage".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let wanted = expected.to_str();
+            let expected_name = expected.to_str();
             let names = format_names(presented);
             match names.is_empty() {
                 true => format!(
-                    "x509: certificate is not valid for any names, but wanted to match {wanted}"
+                    "x509: certificate is not valid for any names, but wanted to match {expected_name}"
                 ),
-                false => format!("x509: certificate is valid for {names}, not {wanted}"),
+                false => format!("x509: certificate is valid for {names}, not {expected_name}"),
             }
         }
         CertificateError::NotValidForName => {
@@ -232,8 +233,8 @@ fn describe_certificate_error(problem: &CertificateError) -> String {
 fn format_names(presented: &[String]) -> String {
     let mut text = String::new();
     for name in presented {
-        let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
-        let name = inside.unwrap_or(name).trim_matches('"');
+        let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
+        let name = inner.unwrap_or(name).trim_matches('"');
         let comma = if text.is_empty() { "" } else { ", " };
         let _ = write!(text, "{comma}{name}");
     }

@@ -39,7 +39,7 @@ const PRIVATE_EXTENSION: [u8; 2] = [0xff, 0xfe];
 #[derive(Debug)]
 pub struct Hello {
     sent: Vec<u8>,
-    shown: Vec<u8>,
+    masked: Vec<u8>,
     name: String,
 }
 
@@ -48,9 +48,9 @@ impl Hello {
     pub fn read(connection: &[u8]) -> Option<Arc<Self>> {
         let sent = reassemble_client_hello(connection)?;
         let (at, name) = server_name(&sent)?;
-        let mut shown = sent.clone();
-        shown[at..at + PRIVATE_EXTENSION.len()].copy_from_slice(&PRIVATE_EXTENSION);
-        Some(Arc::new(Self { sent, shown, name }))
+        let mut masked = sent.clone();
+        masked[at..at + PRIVATE_EXTENSION.len()].copy_from_slice(&PRIVATE_EXTENSION);
+        Some(Arc::new(Self { sent, masked, name }))
     }
 
     /// Returns the server name that the client sent.
@@ -60,23 +60,23 @@ impl Hello {
 
     /// The rewritten ClientHello as a TLS record, which rustls reads instead of the received bytes.
     pub fn records(&self) -> Vec<u8> {
-        let length = u16::try_from(self.shown.len()).expect("a message that fits a record");
+        let length = u16::try_from(self.masked.len()).expect("the ClientHello fits in one record");
         let [high, low] = length.to_be_bytes();
-        [&[HANDSHAKE_RECORD, 3, 1, high, low][..], &self.shown].concat()
+        [&[HANDSHAKE_RECORD, 3, 1, high, low][..], &self.masked].concat()
     }
 
-    /// Runs `begin`, which starts the handshake with a configuration built for this client. While it runs, the
+    /// Runs `start`, which starts the handshake with a configuration built for this client. While it runs, the
     /// transcript hash receives the original ClientHello instead of the rewritten one.
-    pub fn while_hashed<T>(self: &Arc<Self>, begin: impl FnOnce() -> T) -> T {
+    pub fn while_hashed<T>(self: &Arc<Self>, start: impl FnOnce() -> T) -> T {
         CURRENT_HELLO.set(Some(Arc::clone(self)));
-        let begun = begin();
+        let output = start();
         CURRENT_HELLO.set(None);
-        begun
+        output
     }
 
     /// Replaces the rewritten ClientHello at the start of a transcript with the original.
     pub(crate) fn original_transcript<'a>(&self, messages: &'a [u8]) -> Cow<'a, [u8]> {
-        match messages.strip_prefix(&self.shown[..]) {
+        match messages.strip_prefix(&self.masked[..]) {
             Some(rest) => Cow::Owned([&self.sent, rest].concat()),
             None => Cow::Borrowed(messages),
         }
@@ -88,22 +88,22 @@ impl Hello {
 fn reassemble_client_hello(connection: &[u8]) -> Option<Vec<u8>> {
     let mut message = Vec::new();
     let mut rest = connection;
-    while let [HANDSHAKE_RECORD, _, _, high, low, more @ ..] = rest {
-        let (payload, tail) = more.split_at_checked(parse_big_endian(&[*high, *low]))?;
+    while let [HANDSHAKE_RECORD, _, _, high, low, body @ ..] = rest {
+        let (payload, tail) = body.split_at_checked(parse_big_endian(&[*high, *low]))?;
         message.extend_from_slice(payload);
         rest = tail;
     }
     let [CLIENT_HELLO, length @ ..] = &message[..] else { return None };
-    let whole = parse_big_endian(length.get(..3)?) + 4 == message.len();
-    (whole && rest.is_empty() && message.len() <= RECORD_BYTES_MAX).then_some(message)
+    let is_complete = parse_big_endian(length.get(..3)?) + 4 == message.len();
+    (is_complete && rest.is_empty() && message.len() <= RECORD_BYTES_MAX).then_some(message)
 }
 
 /// Returns the offset of the `server_name` extension, and the name.
 fn server_name(message: &[u8]) -> Option<(usize, String)> {
     let (_suites, extensions) = suites_and_extensions(message)?;
     let (at, content) = find_extension(message, extensions, SERVER_NAME)?;
-    let later = message.get(at + SERVER_NAME.len() + 2 + content.len()..)?;
-    if find_extension(message, later, SERVER_NAME).is_some() {
+    let following = message.get(at + SERVER_NAME.len() + 2 + content.len()..)?;
+    if find_extension(message, following, SERVER_NAME).is_some() {
         // TLS forbids duplicate extensions. If the first server_name extension were hidden, rustls would not notice the
         // duplicate, and would accept the message.
         return None;
@@ -125,17 +125,17 @@ fn suites_and_extensions(message: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((suites, extensions))
 }
 
-/// Returns the offset and the content of the `wanted` extension.
+/// Returns the offset and the content of the `extension_type` extension.
 fn find_extension<'a>(
     message: &[u8],
     mut extensions: &'a [u8],
-    wanted: [u8; 2],
+    extension_type: [u8; 2],
 ) -> Option<(usize, &'a [u8])> {
     let end = message.len();
     while let Some((kind, rest)) = extensions.split_first_chunk::<2>() {
         let at = end - extensions.len();
         let (content, tail) = split_length_prefixed(rest, 2)?;
-        if *kind == wanted {
+        if *kind == extension_type {
             return Some((at, content));
         }
         extensions = tail;
@@ -203,10 +203,9 @@ pub(crate) fn provider(base: &CryptoProvider) -> CryptoProvider {
     static SUITES: LazyLock<Vec<SupportedCipherSuite>> = LazyLock::new(|| {
         aws_lc_rs::ALL_CIPHER_SUITES.iter().copied().map(with_transcript_hash).collect()
     });
-    let suites = base
-        .cipher_suites
-        .iter()
-        .filter_map(|wanted| SUITES.iter().find(|suite| suite.suite() == wanted.suite()).copied());
+    let suites = base.cipher_suites.iter().filter_map(|enabled| {
+        SUITES.iter().find(|suite| suite.suite() == enabled.suite()).copied()
+    });
     CryptoProvider { cipher_suites: suites.collect(), ..base.clone() }
 }
 
@@ -274,7 +273,7 @@ impl Context for TranscriptContext {
 
     fn update(&mut self, data: &[u8]) {
         CURRENT_HELLO.with_borrow(|hello| match hello {
-            Some(hello) if hello.shown == data => self.0.update(&hello.sent),
+            Some(hello) if hello.masked == data => self.0.update(&hello.sent),
             _ => self.0.update(data),
         });
     }

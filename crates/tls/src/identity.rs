@@ -36,12 +36,13 @@ impl Identity {
     /// Whether the certificate is valid for `host`, which is a host name or an IP address. As in Go, the common name is
     /// ignored.
     pub fn matches_host(&self, host: &str) -> bool {
-        let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
-        if let Ok(address) = bare.parse::<IpAddr>() {
+        let unbracketed =
+            host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
+        if let Ok(address) = unbracketed.parse::<IpAddr>() {
             return self
                 .ip_addresses
                 .iter()
-                .any(|have| have.to_canonical() == address.to_canonical());
+                .any(|listed| listed.to_canonical() == address.to_canonical());
         }
         let host = host.to_ascii_lowercase();
         self.dns_names.iter().any(|pattern| {
@@ -68,7 +69,7 @@ fn matches(pattern: &str, host: &str) -> bool {
         match (pattern.next(), host.next()) {
             (None, None) => return true,
             (Some("*"), Some(_)) if first => {}
-            (Some(wanted), Some(label)) if wanted == label => {}
+            (Some(expected), Some(label)) if expected == label => {}
             _ => return false,
         }
         first = false;
@@ -93,7 +94,7 @@ fn is_host_name(name: &str, pattern: bool) -> bool {
 mod tests {
     use super::*;
 
-    fn is_for(names: &[&str], host: &str) -> bool {
+    fn names_match(names: &[&str], host: &str) -> bool {
         let mut identity = Identity::default();
         for name in names {
             match name.parse() {
@@ -106,26 +107,26 @@ mod tests {
 
     #[test]
     fn a_host_is_compared_label_by_label_without_case() {
-        assert!(is_for(&["A.example"], "a.EXAMPLE"));
-        assert!(is_for(&["a.example"], "a.example."));
-        assert!(!is_for(&["a.example"], "b.a.example"));
-        assert!(!is_for(&["a.example"], ""));
+        assert!(names_match(&["A.example"], "a.EXAMPLE"));
+        assert!(names_match(&["a.example"], "a.example."));
+        assert!(!names_match(&["a.example"], "b.a.example"));
+        assert!(!names_match(&["a.example"], ""));
     }
 
     #[test]
     fn a_wildcard_stands_for_the_first_label_only() {
-        assert!(is_for(&["*.example"], "a.example"));
-        assert!(!is_for(&["*.example"], "b.a.example"));
-        assert!(!is_for(&["*.example"], "example"));
-        assert!(!is_for(&["a.*.example"], "a.b.example"));
-        assert!(!is_for(&["*"], "example"));
+        assert!(names_match(&["*.example"], "a.example"));
+        assert!(!names_match(&["*.example"], "b.a.example"));
+        assert!(!names_match(&["*.example"], "example"));
+        assert!(!names_match(&["a.*.example"], "a.b.example"));
+        assert!(!names_match(&["*"], "example"));
     }
 
     #[test]
     fn an_address_is_compared_with_addresses_only() {
-        assert!(is_for(&["127.0.0.1"], "127.0.0.1"));
-        assert!(is_for(&["::1"], "[::1]"));
-        assert!(is_for(&["127.0.0.1"], "::ffff:127.0.0.1"));
-        assert!(!is_for(&["*.0.0.1"], "127.0.0.1"));
+        assert!(names_match(&["127.0.0.1"], "127.0.0.1"));
+        assert!(names_match(&["::1"], "[::1]"));
+        assert!(names_match(&["127.0.0.1"], "::ffff:127.0.0.1"));
+        assert!(!names_match(&["*.0.0.1"], "127.0.0.1"));
     }
 }

@@ -31,7 +31,7 @@ pub fn unsupported_authorities(info: &TlsInfo) -> Option<Lockout> {
     for root in roots.parsed().filter(|root| root.fields.check_time(now).is_ok()) {
         match root.key.check_supported() {
             Ok(()) => return None,
-            Err(Rejection::OnlyInGo(found)) => reason = Some(found),
+            Err(Rejection::OnlyInGo(cause)) => reason = Some(cause),
             Err(_) => {}
         }
     }
@@ -50,9 +50,9 @@ pub fn unsupported_member_chain(info: &TlsInfo) -> Option<Lockout> {
             _ => None,
         }
     };
-    let served = info.cert_file.as_deref()?;
-    check(served, Purpose::Server)
-        .or_else(|| check(info.client_cert_file.as_deref().unwrap_or(served), Purpose::Client))
+    let cert_file = info.cert_file.as_deref()?;
+    check(cert_file, Purpose::Server)
+        .or_else(|| check(info.client_cert_file.as_deref().unwrap_or(cert_file), Purpose::Client))
 }
 
 /// Whether etched can open a TLS connection to a host with this name. Go is less strict, and also accepts names such as

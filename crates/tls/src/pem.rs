@@ -81,8 +81,8 @@ pub(crate) fn blocks(text: &[u8]) -> Vec<Block<'_>> {
     let byte_before = |at: usize| text[..at].last().copied().unwrap_or(b'\n');
     let starts = positions(text, BEGIN).filter(|at| matches!(byte_before(*at), b'\n' | b'\r'));
     let is_hidden = text.strip_prefix(BYTE_ORDER_MARK).is_some_and(|rest| rest.starts_with(BEGIN));
-    let found = split_at(text, starts, |at| byte_before(at) == b'\n');
-    is_hidden.then(Block::default).into_iter().chain(found).collect()
+    let blocks = split_at(text, starts, |at| byte_before(at) == b'\n');
+    is_hidden.then(Block::default).into_iter().chain(blocks).collect()
 }
 
 /// Like [`blocks`], but a block may begin anywhere in a line.
@@ -101,7 +101,7 @@ pub(crate) fn count_parts(text: &[u8]) -> usize {
 pub(crate) fn strip_whitespace(text: &[u8]) -> Vec<u8> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     let line = |line: &[u8]| match line.trim_ascii_start() {
-        border if border.starts_with(DASHES) => border.to_vec(),
+        boundary if boundary.starts_with(DASHES) => boundary.to_vec(),
         rest => rest.iter().copied().filter(|byte| !matches!(byte, b' ' | b'\t')).collect(),
     };
     text.split_inclusive(|byte| *byte == b'\n').flat_map(line).collect()

@@ -218,8 +218,8 @@ impl<T> Reloadable<T> {
 
     /// Decides when to reread the files that have just been loaded.
     fn next_reread(&self, now: Moment) -> Reread {
-        let seen_for = now.monotonic.saturating_duration_since(self.since);
-        let settled = seen_for > TIMESTAMP_GRANULARITY
+        let unchanged_for = now.monotonic.saturating_duration_since(self.since);
+        let settled = unchanged_for > TIMESTAMP_GRANULARITY
             || self.seen.iter().all(|stamp| stamp.is_settled(now.wall_clock));
         if settled { Reread::OnChange } else { Reread::Immediately }
     }
@@ -321,13 +321,13 @@ mod tests {
     #[test]
     fn a_clock_that_was_set_back_does_not_make_files_new_for_ever() {
         let (_directory, path) = file("one");
-        let back = |seconds| {
+        let clock_set_back = |seconds| {
             let moment = later(seconds);
             Moment { wall_clock: moment.wall_clock - Duration::from_secs(1 << 20), ..moment }
         };
-        let mut watched = Reloadable::new_at(&[&path], || text(&path), back(0)).unwrap();
-        watched.refresh_at(|| text(&path), back(10));
-        assert!(!watched.refresh_at(never, back(11)));
+        let mut watched = Reloadable::new_at(&[&path], || text(&path), clock_set_back(0)).unwrap();
+        watched.refresh_at(|| text(&path), clock_set_back(10));
+        assert!(!watched.refresh_at(never, clock_set_back(11)));
     }
 
     #[test]

@@ -39,9 +39,11 @@ pub fn check_remote(
         return Ok(());
     }
     if identity.dns_names.is_empty() {
-        let have: Vec<_> = identity.ip_addresses.iter().map(ToString::to_string).collect();
-        let have = have.join(", ");
-        return Err(Error::Remote(format!("x509: certificate is valid for {have}, not {remote}")));
+        let listed: Vec<_> = identity.ip_addresses.iter().map(ToString::to_string).collect();
+        let listed = listed.join(", ");
+        return Err(Error::Remote(format!(
+            "x509: certificate is valid for {listed}, not {remote}"
+        )));
     }
     let mut failure = None;
     if matches_reverse_lookup(identity, remote, lookup, &mut failure)
@@ -49,11 +51,11 @@ pub fn check_remote(
     {
         return Ok(());
     }
-    let why = failure.map(|error| format!(" ({error})")).unwrap_or_default();
+    let cause = failure.map(|error| format!(" ({error})")).unwrap_or_default();
     let names = identity.dns_names.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>();
     let remote = remote.to_string();
     let names = names.join(" ");
-    Err(Error::Remote(format!("tls: {remote:?} does not match any of DNSNames [{names}]{why}")))
+    Err(Error::Remote(format!("tls: {remote:?} does not match any of DNSNames [{names}]{cause}")))
 }
 
 /// Whether a reverse lookup of the address returns one of the certificate's DNS names. A wildcard matches subdomains of
@@ -70,9 +72,9 @@ fn matches_reverse_lookup(
     });
     names.iter().any(|name| {
         let name = name.strip_suffix('.').unwrap_or(name);
-        identity.dns_names.iter().any(|have| match have.strip_prefix('*') {
+        identity.dns_names.iter().any(|dns_name| match dns_name.strip_prefix('*') {
             Some(end) if end.starts_with('.') => name.ends_with(end),
-            _ => have == name,
+            _ => dns_name == name,
         })
     })
 }
@@ -87,7 +89,9 @@ fn matches_forward_lookup(
     let names = identity.dns_names.iter().filter(|name| !name.starts_with("*."));
     for name in names {
         match lookup.addresses(name) {
-            Ok(have) if have.iter().any(|have| have.to_canonical() == remote) => return true,
+            Ok(addresses) if addresses.iter().any(|address| address.to_canonical() == remote) => {
+                return true;
+            }
             Ok(_) => {}
             Err(error) => *failure = Some(error),
         }
@@ -99,15 +103,15 @@ fn matches_forward_lookup(
 mod tests {
     use super::*;
 
-    const HERE: &str = "10.0.0.1";
+    const REMOTE_IP: &str = "10.0.0.1";
 
     /// A fake resolver. 10.0.0.1 resolves to `a.b.example`, and both `a.b.example` and `alias.example` resolve to
     /// 10.0.0.1.
-    struct Book;
+    struct FakeResolver;
 
-    impl Resolver for Book {
+    impl Resolver for FakeResolver {
         fn names(&self, address: IpAddr) -> std::io::Result<Vec<String>> {
-            if address.to_string() == HERE {
+            if address.to_string() == REMOTE_IP {
                 Ok(vec!["a.b.example.".into()])
             } else {
                 Err(std::io::Error::other("no such address"))
@@ -116,7 +120,7 @@ mod tests {
 
         fn addresses(&self, name: &str) -> std::io::Result<Vec<IpAddr>> {
             match name {
-                "a.b.example" | "alias.example" => Ok(vec![HERE.parse().unwrap()]),
+                "a.b.example" | "alias.example" => Ok(vec![REMOTE_IP.parse().unwrap()]),
                 _ => Err(std::io::Error::other("no such host")),
             }
         }
@@ -131,7 +135,7 @@ mod tests {
             }
         }
         let remote = remote.parse().unwrap();
-        check_remote(&identity, remote, &Book).map_err(|error| error.to_string())
+        check_remote(&identity, remote, &FakeResolver).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -141,21 +145,21 @@ mod tests {
 
     #[test]
     fn an_address_must_be_the_remote_one() {
-        assert_eq!(check(&[HERE], HERE), Ok(()));
-        assert_eq!(check(&[HERE], "::ffff:10.0.0.1"), Ok(()));
+        assert_eq!(check(&[REMOTE_IP], REMOTE_IP), Ok(()));
+        assert_eq!(check(&[REMOTE_IP], "::ffff:10.0.0.1"), Ok(()));
         assert_eq!(
-            check(&["10.0.0.2"], HERE),
+            check(&["10.0.0.2"], REMOTE_IP),
             Err("x509: certificate is valid for 10.0.0.2, not 10.0.0.1".into())
         );
     }
 
     #[test]
     fn a_name_counts_by_reverse_look_up_or_by_its_addresses() {
-        assert_eq!(check(&["a.b.example"], HERE), Ok(()));
-        assert_eq!(check(&["alias.example"], HERE), Ok(()));
-        assert_eq!(check(&["10.0.0.2", "alias.example"], HERE), Ok(()));
+        assert_eq!(check(&["a.b.example"], REMOTE_IP), Ok(()));
+        assert_eq!(check(&["alias.example"], REMOTE_IP), Ok(()));
+        assert_eq!(check(&["10.0.0.2", "alias.example"], REMOTE_IP), Ok(()));
         assert_eq!(
-            check(&["c.example"], HERE),
+            check(&["c.example"], REMOTE_IP),
             Err("tls: \"10.0.0.1\" does not match any of DNSNames [\"c.example\"] (no such host)"
                 .into())
         );
@@ -163,8 +167,8 @@ mod tests {
 
     #[test]
     fn a_wildcard_counts_in_any_depth_by_reverse_look_up_only() {
-        assert_eq!(check(&["*.example"], HERE), Ok(()));
-        assert!(check(&["*.other"], HERE).is_err());
+        assert_eq!(check(&["*.example"], REMOTE_IP), Ok(()));
+        assert!(check(&["*.other"], REMOTE_IP).is_err());
         assert!(check(&["*.example"], "192.0.2.9").is_err());
     }
 }

@@ -57,14 +57,14 @@ impl RevocationList {
             block.label.starts_with(LABEL) || block.content.as_deref().is_some_and(is_list)
         });
         let ignored_parts = pem::count_parts(text).saturating_sub(blocks.len());
-        let mut all = Self { ignored_parts, ..Self::default() };
+        let mut combined = Self { ignored_parts, ..Self::default() };
         for block in &blocks {
             let der = block.content.as_ref().ok_or("x509: malformed PEM block in crl")?;
             let list = Self::from_der(der)?;
-            all.serials.extend(list.serials);
-            all.trailing_bytes += list.trailing_bytes;
+            combined.serials.extend(list.serials);
+            combined.trailing_bytes += list.trailing_bytes;
         }
-        Ok((!blocks.is_empty()).then_some(all))
+        Ok((!blocks.is_empty()).then_some(combined))
     }
 
     /// Logs a warning if any part of the file at `path` was ignored.

@@ -64,7 +64,7 @@ impl Roots {
     pub(crate) fn from_parsable(
         certificates: impl Iterator<Item = CertificateDer<'static>>,
     ) -> Self {
-        let mut all = Self::default();
+        let mut roots = Self::default();
         let mut seen = HashSet::new();
         for der in certificates.filter(|der| seen.insert(der.to_vec())) {
             let Ok(fields) = Fields::parse(&der) else { continue };
@@ -76,10 +76,10 @@ impl Roots {
             let subject = fields.subject.to_vec();
             let signing_key = may_sign.then(|| fields.key_info.to_vec());
             let not_before = fields.not_before;
-            all.subjects.push(subject.clone().into());
-            all.roots.push(Root { der, subject, signing_key, not_before, expiry });
+            roots.subjects.push(subject.clone().into());
+            roots.roots.push(Root { der, subject, signing_key, not_before, expiry });
         }
-        all
+        roots
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -121,7 +121,7 @@ impl Roots {
     /// The expiries to report. A CA is left out if a certificate with the same name and key expires later.
     pub(crate) fn expiries(&self) -> Vec<Expiry> {
         let has_valid = self.has_valid(UnixTime::now());
-        let matters = |root: &&Root| {
+        let is_relevant = |root: &&Root| {
             let extends = |other: &Root| {
                 other.expiry.time > root.expiry.time
                     && other.subject == root.subject
@@ -130,7 +130,7 @@ impl Roots {
             let is_extended = root.signing_key.is_some() && self.roots.iter().any(extends);
             !is_extended && (!has_valid || root.expiry.left() > -EXPIRED_REPORT_PERIOD)
         };
-        expiry::earliest(self.roots.iter().filter(matters).map(|root| &root.expiry))
+        expiry::earliest(self.roots.iter().filter(is_relevant).map(|root| &root.expiry))
     }
 }
 

@@ -47,7 +47,7 @@ pub fn self_signed(directory: &Path, hosts: &[String], years: u64) -> Result<Tls
             Err(error) if expiry.is_some_and(|expiry| expiry.left() > 0) => {
                 tracing::error!(%error, "failed to renew the generated certificate");
             }
-            made => made?,
+            result => result?,
         }
     }
     Ok(TlsInfo {

@@ -67,7 +67,7 @@ impl Server {
     /// [`Error`]: conflicting settings, or the first file that cannot be used. An unreadable CRL is not an error: as in
     /// etcd, every certificate is refused until the CRL can be read.
     pub fn new(info: TlsInfo) -> Result<Self, Error> {
-        let own = Some(info.pair()?);
+        let pair = Some(info.pair()?);
         let provider = suites::provider(&info)?;
         if let Some((cert, key)) = info.client_pair()? {
             files::load_key_pair(cert, key, &provider)?;
@@ -84,7 +84,7 @@ impl Server {
         }
         let versions = suites::versions(&info);
         let trusted = info.trusted_ca_file.as_deref();
-        let credentials = Credentials::new(&info, own, trusted, Purpose::Server, &provider)?;
+        let credentials = Credentials::new(&info, pair, trusted, Purpose::Server, &provider)?;
         credentials.log_faults();
         let revoked = info.crl_file.as_deref().map(load_initial_crl);
         let config = build(&info, &provider, &versions, (&credentials, revoked.as_ref()), None)?;
@@ -126,8 +126,8 @@ impl Server {
     }
 
     /// Returns the configuration for a client that offers these key exchange `groups`. `hello` is given if its server
-    /// name must be hidden from rustls. The result reflects every change that was made to the files before `arrived`,
-    /// so clients that have waited together share one check of the files.
+    /// name must be hidden from rustls. The result reflects every change that was made to the files before
+    /// `received_at`, so clients that have waited together share one check of the files.
     ///
     /// # Errors
     /// rustls rejects the configuration. This does not depend on the client.
@@ -135,10 +135,10 @@ impl Server {
         &self,
         groups: &[NamedGroup],
         hello: Option<&Arc<Hello>>,
-        arrived: Instant,
+        received_at: Instant,
     ) -> Result<Arc<ServerConfig>, Error> {
         let checked_at = locked(&self.current).value.checked_at;
-        if checked_at.is_none_or(|checked_at| checked_at <= arrived) {
+        if checked_at.is_none_or(|checked_at| checked_at <= received_at) {
             self.config();
         }
         let mut provider = match hello {
@@ -231,8 +231,8 @@ fn build(
         } else {
             WebPkiClientVerifier::no_client_auth()
         };
-    let own = credentials.certified_key().expect("a server is made with a certificate");
-    let resolver: Arc<dyn ResolvesServerCert> = Arc::new(SingleCertAndKey::from(Arc::clone(own)));
+    let key = credentials.certified_key().expect("a server always has a certificate");
+    let resolver: Arc<dyn ResolvesServerCert> = Arc::new(SingleCertAndKey::from(Arc::clone(key)));
     let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     // A resumed session would not be verified against the current CAs and CRL.

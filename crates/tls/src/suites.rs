@@ -66,8 +66,8 @@ pub fn unsupported(names: &[String]) -> impl Iterator<Item = &str> {
 }
 
 fn usable(names: &[String]) -> Result<Vec<CipherSuite>, Error> {
-    let here = names.iter().filter(|name| !ONLY_IN_GO.contains(&name.as_str()));
-    let suites: Vec<_> = here.map(|name| find(name)).collect::<Result<_, _>>()?;
+    let supported = names.iter().filter(|name| !ONLY_IN_GO.contains(&name.as_str()));
+    let suites: Vec<_> = supported.map(|name| find(name)).collect::<Result<_, _>>()?;
     match names.first() {
         Some(name) if suites.is_empty() => {
             let known = SUITES.map(|(known, _)| known).join(", ");
@@ -79,13 +79,13 @@ fn usable(names: &[String]) -> Result<Vec<CipherSuite>, Error> {
 
 fn find(name: &str) -> Result<CipherSuite, Error> {
     // etcd also accepts Go's legacy names for these suites.
-    let full = match name {
+    let full_name = match name {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" | "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => {
             format!("{name}_SHA256")
         }
         _ => name.to_owned(),
     };
-    let found = SUITES.iter().find(|(known, _)| *known == full);
+    let found = SUITES.iter().find(|(known, _)| *known == full_name);
     found.map(|(_, suite)| *suite).ok_or_else(|| Error::UnknownSuite(name.to_owned()))
 }
 
@@ -101,10 +101,10 @@ pub(crate) fn provider(info: &TlsInfo) -> Result<Arc<CryptoProvider>, Error> {
         _ => 3,
     });
     if !info.cipher_suites.is_empty() {
-        let wanted = usable(&info.cipher_suites)?;
+        let enabled = usable(&info.cipher_suites)?;
         // In Go, the TLS 1.3 suites are not configurable.
         provider.cipher_suites.retain(|suite| {
-            matches!(suite, SupportedCipherSuite::Tls13(_)) || wanted.contains(&suite.suite())
+            matches!(suite, SupportedCipherSuite::Tls13(_)) || enabled.contains(&suite.suite())
         });
     }
     Ok(Arc::new(provider))

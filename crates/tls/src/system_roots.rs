@@ -27,9 +27,9 @@ pub(crate) fn search_paths() -> Vec<PathBuf> {
     file.into_iter().chain(std::env::split_paths(&directories)).collect()
 }
 
-/// Loads the CAs from `places`, skipping anything unreadable.
-pub(crate) fn load(places: &[PathBuf]) -> Roots {
-    let files = places.iter().flat_map(|place| files_in(place)).filter(|path| path.is_file());
+/// Loads the CAs from `paths`, skipping anything unreadable.
+pub(crate) fn load(paths: &[PathBuf]) -> Roots {
+    let files = paths.iter().flat_map(|location| files_in(location)).filter(|path| path.is_file());
     Roots::from_parsable(files.flat_map(|path| certificates_in(&path)).map(Into::into))
 }
 
@@ -41,9 +41,9 @@ fn certificates_in(path: &Path) -> Vec<Vec<u8>> {
     blocks.into_iter().filter_map(|block| block.content).collect()
 }
 
-fn files_in(place: &Path) -> Vec<PathBuf> {
-    match std::fs::read_dir(place) {
+fn files_in(location: &Path) -> Vec<PathBuf> {
+    match std::fs::read_dir(location) {
         Ok(entries) => entries.take(FILES_MAX).flatten().map(|entry| entry.path()).collect(),
-        Err(_) => vec![place.to_owned()],
+        Err(_) => vec![location.to_owned()],
     }
 }

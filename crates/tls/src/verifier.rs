@@ -49,11 +49,11 @@ impl AllowedNames {
         }
         let encoding = |_| RustlsError::InvalidCertificate(CertificateError::BadEncoding);
         let identity = Identity::from_der(certificate).map_err(encoding)?;
-        let named =
+        let is_name_allowed =
             self.common_names.is_empty() || self.common_names.contains(&identity.common_name);
-        let hosted = self.hostnames.is_empty()
+        let is_host_allowed = self.hostnames.is_empty()
             || self.hostnames.iter().any(|host| identity.matches_host(host));
-        if named && hosted { Ok(()) } else { Err(NotAllowed::Name.into()) }
+        if is_name_allowed && is_host_allowed { Ok(()) } else { Err(NotAllowed::Name.into()) }
     }
 }
 

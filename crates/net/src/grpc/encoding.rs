@@ -34,7 +34,8 @@ pub fn trailers(status: &Status) -> HeaderMap {
     trailers.insert("grpc-status", HeaderValue::from(status.code() as i32));
     if !status.message().is_empty() {
         let text = percent_encode(status.message());
-        let text = HeaderValue::from_str(&text).expect("printable ASCII");
+        let text =
+            HeaderValue::from_str(&text).expect("percent-encoded text is a valid header value");
         trailers.insert("grpc-message", text);
     }
     trailers

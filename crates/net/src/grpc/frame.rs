@@ -36,13 +36,13 @@ impl Framed {
     /// Creates a chunked message. `first` is the first chunk, including the prefix. `rest` is called with the number of
     /// remaining bytes, and returns the source of the remaining chunks.
     pub fn chunked<S: ChunkSource + 'static>(first: Bytes, rest: impl FnOnce(usize) -> S) -> Self {
-        let left = declared_len(&first) - first.len();
-        if left == 0 {
+        let remaining = declared_len(&first) - first.len();
+        if remaining == 0 {
             Self::Whole(first)
         } else {
             Self::Large(Box::new(ChunkedMessage {
                 first,
-                rest: Box::pin(rest(left)),
+                rest: Box::pin(rest(remaining)),
                 summary: Bytes::new(),
             }))
         }
@@ -228,10 +228,11 @@ impl MessageReader {
         cx: &mut Context<'_>,
         poll_capacity: &mut impl FnMut(&mut Context<'_>, ReceiveProgress) -> Poll<Result<(), Status>>,
     ) -> Poll<Result<Option<Bytes>, Status>> {
-        let is_made = self.body.is_from_gateway();
+        let is_from_gateway = self.body.is_from_gateway();
         loop {
-            let poll_capacity =
-                |arrival| if is_made { Poll::Ready(Ok(())) } else { poll_capacity(cx, arrival) };
+            let poll_capacity = |progress| {
+                if is_from_gateway { Poll::Ready(Ok(())) } else { poll_capacity(cx, progress) }
+            };
             if let Some(message) = ready!(self.take_message(poll_capacity))? {
                 return Poll::Ready(Ok(Some(message)));
             }
@@ -272,12 +273,12 @@ impl MessageReader {
             if let Some(message) = waiting.get(PREFIX_LEN..PREFIX_LEN + length) {
                 // If there is no capacity yet, the message stays in the buffer compressed, and is decompressed again on
                 // the next poll.
-                let plain = self.decompress(flag, message)?;
+                let decompressed = self.decompress(flag, message)?;
                 ready!(poll_capacity(ReceiveProgress::complete(
-                    plain.as_ref().map_or(length, Bytes::len)
+                    decompressed.as_ref().map_or(length, Bytes::len)
                 )))?;
                 let message = self.split_message(length);
-                return Poll::Ready(Ok(Some(plain.unwrap_or(message))));
+                return Poll::Ready(Ok(Some(decompressed.unwrap_or(message))));
             }
             let ratio = if flag == 0 { 1 } else { GZIP_RATIO_MAX };
             let expected = length.saturating_mul(ratio).min(self.limit);
@@ -350,11 +351,11 @@ mod tests {
     fn a_bomb_is_refused_at_the_limit() {
         let zeros =
             etched_proto::mvccpb::KeyValue { value: vec![0; 1 << 20].into(), ..Default::default() };
-        let bomb = frame(&zeros).gzip().expect("in memory").into_bytes();
+        let bomb = frame(&zeros).gzip().expect("compressing in memory cannot fail").into_bytes();
         assert!(bomb.len() < 10_000);
         let refused = unzip(&bomb[PREFIX_LEN..], 4096).expect_err("above the limit");
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-        let whole = unzip(&bomb[PREFIX_LEN..], 2 << 20).expect("below the limit");
-        assert_eq!(whole.len(), prost::Message::encoded_len(&zeros));
+        let decompressed = unzip(&bomb[PREFIX_LEN..], 2 << 20).expect("below the limit");
+        assert_eq!(decompressed.len(), prost::Message::encoded_len(&zeros));
     }
 }

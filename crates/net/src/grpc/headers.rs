@@ -48,7 +48,7 @@ impl<'a> GrpcHeaders<'a> {
             requires_leader: false,
         };
         let mut has_content_type = false;
-        let mut leader = false;
+        let mut has_leader_header = false;
         for (name, value) in request.headers() {
             match name.as_str() {
                 "content-type" if !std::mem::replace(&mut has_content_type, true) => {
@@ -61,7 +61,7 @@ impl<'a> GrpcHeaders<'a> {
                 "authorization" => head.authorization = head.authorization.or(Some(value)),
                 "host" => head.has_host = true,
                 "grpcgateway-accept" => head.through_gateway = true,
-                "hasleader" if !std::mem::replace(&mut leader, true) => {
+                "hasleader" if !std::mem::replace(&mut has_leader_header, true) => {
                     head.requires_leader = value.as_bytes() == b"true";
                 }
                 name if name.ends_with("-bin") => head.check_binary_header(name, value),
@@ -79,11 +79,11 @@ impl<'a> GrpcHeaders<'a> {
     }
 
     fn check_binary_header(&mut self, name: &str, value: &HeaderValue) {
-        if let (None, Some(place)) = (&self.bad_binary, find_invalid_base64(value.as_bytes())) {
+        if let (None, Some(offset)) = (&self.bad_binary, find_invalid_base64(value.as_bytes())) {
             let text = String::from_utf8_lossy(value.as_bytes());
             self.bad_binary = Some(format!(
                 "malformed binary metadata {text:?} in header {name:?}: illegal base64 data at input \
-                 byte {place}"
+                 byte {offset}"
             ));
         }
     }
@@ -223,8 +223,8 @@ pub fn find_invalid_base64(value: &[u8]) -> Option<usize> {
         [.., b'='] if padded => value.len() - 1,
         _ => value.len(),
     };
-    let bad = |byte: &u8| !(byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/'));
-    value[..end].iter().position(bad)
+    let is_invalid = |byte: &u8| !(byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/'));
+    value[..end].iter().position(is_invalid)
 }
 
 #[cfg(test)]
@@ -262,7 +262,8 @@ mod tests {
 
     #[test]
     fn a_timeout_is_a_short_number_and_a_unit() {
-        let reason = |value| refused(&[("grpc-timeout", value)]).expect("refused").1;
+        let reason =
+            |value| refused(&[("grpc-timeout", value)]).expect("the timeout is rejected").1;
         assert!(reason("100").ends_with("transport: timeout unit is not recognized: \"100\""));
         assert!(reason("abcS").ends_with("strconv.ParseUint: parsing \"abc\": invalid syntax"));
         assert!(reason("123456789S").ends_with("timeout string is too long: \"123456789S\""));
@@ -294,7 +295,7 @@ mod tests {
     #[test]
     fn only_post_and_only_grpc() {
         let get = request(Method::GET, &[]);
-        let code = GrpcHeaders::new(&get).check(false).expect_err("refused").0;
+        let code = GrpcHeaders::new(&get).check(false).expect_err("the timeout is rejected").0;
         assert_eq!(code, StatusCode::METHOD_NOT_ALLOWED);
         assert_eq!(refused(&[("content-type", "application/grpcx")]).map(|r| r.0), Some(415));
         let response_type = |value| {

@@ -157,7 +157,7 @@ fn unknown_method_status(path: &str) -> Status {
     let Some((service, method)) = name else {
         return Status::unimplemented(format!("malformed method name: {path:?}"));
     };
-    if METHODS.iter().any(|(_, known, ..)| *known == service) {
+    if METHODS.iter().any(|(_, known_service, ..)| *known_service == service) {
         return Status::unimplemented(format!("unknown method {method} for service {service}"));
     }
     Status::unimplemented(format!("unknown service {service}"))
@@ -170,15 +170,16 @@ mod tests {
     #[test]
     fn every_path_finds_its_method() {
         for (method, service, name, _) in METHODS {
-            let found = Method::from_path(&format!("/{service}/{name}")).expect("a known path");
-            assert_eq!(found, *method);
+            let parsed = Method::from_path(&format!("/{service}/{name}")).expect("a known path");
+            assert_eq!(parsed, *method);
             assert_eq!(METHODS[*method as usize].0, *method);
         }
     }
 
     #[test]
     fn unknown_paths_are_told_apart() {
-        let message = |path| Method::from_path(path).expect_err("unknown").message().to_owned();
+        let message =
+            |path| Method::from_path(path).expect_err("the path is unknown").message().to_owned();
         assert_eq!(
             message("/etcdserverpb.KV/Nope"),
             "unknown method Nope for service etcdserverpb.KV"

@@ -39,7 +39,7 @@ struct Counters {
     sent: AtomicU64,
     handled: [AtomicU64; CODES.len()],
     /// Number of calls per bucket, not cumulative. The last bucket counts all slower calls.
-    handling: [AtomicU64; HANDLING_BUCKETS_MS.len() + 1],
+    latency_buckets: [AtomicU64; HANDLING_BUCKETS_MS.len() + 1],
     handling_ns: AtomicU64,
 }
 
@@ -65,16 +65,16 @@ impl MethodCounters {
         self.counters(method).started.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Called at the end of a call. `took` is known only with `--metrics=extensive`.
-    pub fn handled(&self, method: Method, code: Code, took: Option<Duration>) {
+    /// Called at the end of a call. `elapsed` is known only with `--metrics=extensive`.
+    pub fn handled(&self, method: Method, code: Code, elapsed: Option<Duration>) {
         let counters = self.counters(method);
         counters.handled[code as usize].fetch_add(1, Ordering::Relaxed);
-        if let Some(took) = took {
-            let fits = |bound: &u64| took <= Duration::from_millis(*bound);
+        if let Some(elapsed) = elapsed {
+            let is_within = |bound: &u64| elapsed <= Duration::from_millis(*bound);
             let bucket =
-                HANDLING_BUCKETS_MS.iter().position(fits).unwrap_or(HANDLING_BUCKETS_MS.len());
-            counters.handling[bucket].fetch_add(1, Ordering::Relaxed);
-            counters.handling_ns.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
+                HANDLING_BUCKETS_MS.iter().position(is_within).unwrap_or(HANDLING_BUCKETS_MS.len());
+            counters.latency_buckets[bucket].fetch_add(1, Ordering::Relaxed);
+            counters.handling_ns.fetch_add(elapsed.as_nanos() as u64, Ordering::Relaxed);
         }
     }
 
@@ -126,11 +126,11 @@ impl MethodCounters {
         text: &mut String,
         name: &str,
         help: &str,
-        pick: fn(&Counters) -> &AtomicU64,
+        select: fn(&Counters) -> &AtomicU64,
     ) {
         let mut family = Family::new(text, format!("grpc_server_{name}"), "counter", help);
         for (counters, labels) in self.labelled() {
-            family.sample(&labels, pick(counters).load(Ordering::Relaxed));
+            family.sample(&labels, select(counters).load(Ordering::Relaxed));
         }
     }
 
@@ -139,7 +139,7 @@ impl MethodCounters {
         let mut family = Family::new(text, "grpc_server_handling_seconds", "histogram", help);
         for (counters, labels) in self.labelled() {
             let mut count = 0;
-            let cumulative = counters.handling.each_ref().map(|bucket| {
+            let cumulative = counters.latency_buckets.each_ref().map(|bucket| {
                 count += bucket.load(Ordering::Relaxed);
                 count
             });

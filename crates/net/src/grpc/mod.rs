@@ -53,7 +53,7 @@ pub fn error(status: &Status) -> Response<Body> {
 /// Builds a successful response with one message. Sending a chunked message stops at `deadline`.
 pub fn unary(message: Framed, encoding: Encoding, deadline: Option<Instant>) -> Response<Body> {
     let mut response = match message.into_parts() {
-        (whole, None) => Response::new(Body::unary(whole)),
+        (bytes, None) => Response::new(Body::unary(bytes)),
         (first, Some(rest)) => {
             stream(PrefixedSource::new(first, rest), Encoding::Identity, deadline)
         }

@@ -26,7 +26,7 @@ impl Prefix {
 pub fn with_prefix(message: &[u8]) -> Bytes {
     let mut frame = BytesMut::with_capacity(PREFIX_LEN + message.len());
     frame.put_u8(0);
-    frame.put_u32(u32::try_from(message.len()).expect("messages have limits below 4 GiB"));
+    frame.put_u32(u32::try_from(message.len()).expect("message size limits are below 4 GiB"));
     frame.extend_from_slice(message);
     frame.freeze()
 }
@@ -95,18 +95,18 @@ mod tests {
 
     #[test]
     fn an_answer_may_end_between_messages_only() {
-        let is_between = |parts: &[&[u8]]| {
+        let ends_at_boundary = |parts: &[&[u8]]| {
             let mut position = MessagePosition::default();
             for part in parts {
                 position.advance(part);
             }
             position.is_at_boundary()
         };
-        assert!(is_between(&[]));
-        assert!(is_between(&[b"\0\0\0\0\0"]));
-        assert!(is_between(&[b"\0\0\0\0\x02ab\0\0\0", b"\0\x01", b"c"]));
-        assert!(!is_between(&[b"\0"]));
-        assert!(!is_between(&[b"\0\0\0\0\x02a"]));
-        assert!(!is_between(&[b"\0\0\0\0\0\0\0", b"\0\0\x01"]));
+        assert!(ends_at_boundary(&[]));
+        assert!(ends_at_boundary(&[b"\0\0\0\0\0"]));
+        assert!(ends_at_boundary(&[b"\0\0\0\0\x02ab\0\0\0", b"\0\x01", b"c"]));
+        assert!(!ends_at_boundary(&[b"\0"]));
+        assert!(!ends_at_boundary(&[b"\0\0\0\0\x02a"]));
+        assert!(!ends_at_boundary(&[b"\0\0\0\0\0\0\0", b"\0\0\x01"]));
     }
 }

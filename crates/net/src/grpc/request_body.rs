@@ -37,8 +37,8 @@ impl GrpcRequestBody {
     ) -> Poll<Option<Result<Bytes, Status>>> {
         match self {
             Self::Connection(body) => {
-                let gone = |_| Status::cancelled("context canceled");
-                body.poll_data(cx).map(|data| data.map(|data| data.map_err(gone)))
+                let canceled = |_| Status::cancelled("context canceled");
+                body.poll_data(cx).map(|data| data.map(|data| data.map_err(canceled)))
             }
             Self::Gateway(source) => source.as_mut().poll_chunk(cx),
         }

@@ -74,8 +74,8 @@ pub fn gzip_chunk(mut chunk: Bytes) -> Result<Bytes, Status> {
     while !chunk.is_empty() {
         chunk.advance(1);
         let length = chunk.get_u32() as usize;
-        let packed = GzipMessage::default().push(&chunk.split_to(length))?.finish()?;
-        out.extend_from_slice(&packed.into_bytes());
+        let compressed = GzipMessage::default().push(&chunk.split_to(length))?.finish()?;
+        out.extend_from_slice(&compressed.into_bytes());
     }
     Ok(out.freeze())
 }
@@ -114,19 +114,21 @@ mod tests {
 
     #[test]
     fn every_message_of_a_chunk_is_compressed_by_itself() {
-        let of = |key: &'static [u8]| KeyValue { key: key.into(), ..Default::default() };
+        let key_value = |key: &'static [u8]| KeyValue { key: key.into(), ..Default::default() };
         let mut chunk = BytesMut::new();
-        push_frame(&of(b"a"), &mut chunk);
-        push_frame(&of(b""), &mut chunk);
-        let mut packed = gzip_chunk(chunk.freeze()).expect("in memory");
+        push_frame(&key_value(b"a"), &mut chunk);
+        push_frame(&key_value(b""), &mut chunk);
+        let mut compressed = gzip_chunk(chunk.freeze()).expect("compressing in memory cannot fail");
         for key in [&b"a"[..], b""] {
-            assert_eq!(packed.get_u8(), 1);
-            let length = packed.get_u32() as usize;
-            let mut plain = Vec::new();
-            let message = packed.split_to(length);
-            GzDecoder::new(&message[..]).read_to_end(&mut plain).expect("gzip");
-            assert_eq!(plain, frame(&of(key)).into_bytes()[5..]);
+            assert_eq!(compressed.get_u8(), 1);
+            let length = compressed.get_u32() as usize;
+            let mut decompressed = Vec::new();
+            let message = compressed.split_to(length);
+            GzDecoder::new(&message[..])
+                .read_to_end(&mut decompressed)
+                .expect("the message is valid gzip");
+            assert_eq!(decompressed, frame(&key_value(key)).into_bytes()[5..]);
         }
-        assert!(packed.is_empty());
+        assert!(compressed.is_empty());
     }
 }

@@ -56,9 +56,9 @@ async fn updates_until(client: &mut DuplexStream, kind: u8) -> Vec<(u32, u32)> {
 fn updates_after_reset(messages: usize) -> Vec<(u32, u32)> {
     let runtime = Builder::new_current_thread().enable_time().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
-        let (own, mut client) = tokio::io::duplex(10_000);
+        let (server_socket, mut client) = tokio::io::duplex(10_000);
         let settings = Settings { max_streams: u32::MAX, keepalive: None, memory_limit: None };
-        spawn_local(Connection::new(own, None, settings, respond));
+        spawn_local(Connection::new(server_socket, None, settings, respond));
         let headers = frame(HEADERS, END_HEADERS, 1, &call("a:1"));
         let renewal = frame(DATA, 0, 1, &RENEWAL);
         client

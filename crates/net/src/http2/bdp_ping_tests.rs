@@ -8,11 +8,11 @@ const WINDOW_UPDATE: &[u8] = &[0, 0, 4, 8, 0, 0, 0, 0, 0, 0, 0, 1, 0];
 
 fn connected() -> Filter {
     let mut filter = Filter::default();
-    assert_eq!(passed(&mut filter, PREFACE), PREFACE);
+    assert_eq!(filtered(&mut filter, PREFACE), PREFACE);
     filter
 }
 
-fn passed(filter: &mut Filter, bytes: &[u8]) -> Vec<u8> {
+fn filtered(filter: &mut Filter, bytes: &[u8]) -> Vec<u8> {
     let mut changed = Vec::new();
     let unchanged = filter.feed(bytes, &mut changed);
     [&bytes[..unchanged], &changed].concat()
@@ -22,12 +22,12 @@ fn passed(filter: &mut Filter, bytes: &[u8]) -> Vec<u8> {
 fn a_ping_for_the_window_waits_until_enough_was_written() {
     let mut filter = connected();
     for _ in 0..2 {
-        assert_eq!(passed(&mut filter, &[WINDOW_UPDATE, FRAME].concat()), WINDOW_UPDATE);
+        assert_eq!(filtered(&mut filter, &[WINDOW_UPDATE, FRAME].concat()), WINDOW_UPDATE);
         filter.bdp_ping.on_write(WRITTEN_BYTES_MIN - 1);
-        assert_eq!(passed(&mut filter, WINDOW_UPDATE), WINDOW_UPDATE);
+        assert_eq!(filtered(&mut filter, WINDOW_UPDATE), WINDOW_UPDATE);
         filter.bdp_ping.on_write(1);
-        assert_eq!(passed(&mut filter, WINDOW_UPDATE), [FRAME, WINDOW_UPDATE].concat());
-        assert_eq!(passed(&mut filter, WINDOW_UPDATE), WINDOW_UPDATE);
+        assert_eq!(filtered(&mut filter, WINDOW_UPDATE), [FRAME, WINDOW_UPDATE].concat());
+        assert_eq!(filtered(&mut filter, WINDOW_UPDATE), WINDOW_UPDATE);
     }
 }
 
@@ -36,9 +36,9 @@ fn a_ping_for_the_window_does_not_wait_during_a_large_answer() {
     let mut filter = connected();
     for _ in 0..2 {
         filter.bdp_ping.on_write(WRITTEN_BYTES_MIN);
-        assert_eq!(passed(&mut filter, FRAME), FRAME);
+        assert_eq!(filtered(&mut filter, FRAME), FRAME);
     }
-    assert!(passed(&mut filter, FRAME).is_empty(), "the answer has ended");
+    assert!(filtered(&mut filter, FRAME).is_empty(), "the response has ended");
 }
 
 #[test]
@@ -46,7 +46,8 @@ fn other_pings_never_wait_and_all_stay_in_order_in_whatever_pieces_they_come() {
     let sent = [KEEPALIVE, FRAME, FRAME, KEEPALIVE].concat();
     for size in 1..=sent.len() {
         let mut filter = connected();
-        let got: Vec<u8> = sent.chunks(size).flat_map(|piece| passed(&mut filter, piece)).collect();
-        assert_eq!(got, sent, "pieces of {size}");
+        let received: Vec<u8> =
+            sent.chunks(size).flat_map(|piece| filtered(&mut filter, piece)).collect();
+        assert_eq!(received, sent, "pieces of {size}");
     }
 }

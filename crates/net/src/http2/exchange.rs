@@ -44,14 +44,14 @@ pub(super) async fn run(
         }
     });
     // The headers are dropped before the body is sent.
-    let begun =
+    let started =
         response.await.map(|response| send_headers(response, &mut respond, receiver, is_head));
-    let ended = match begun {
+    let result = match started {
         Some(Ok(Some(sending))) => sending.await,
         Some(Err(error)) => Err(error),
         Some(Ok(None)) | None => return,
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(%error, "an answer was cut short");
     }
 }

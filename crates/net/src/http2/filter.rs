@@ -67,7 +67,7 @@ pub(super) struct Filter {
     /// Remaining bytes of the frame that is being passed through.
     pass_bytes: usize,
     /// Bytes of incomplete frames, buffered until the rest arrives.
-    held: Vec<u8>,
+    partial: Vec<u8>,
     /// Number of bytes needed before the frame can be classified.
     needed_bytes: usize,
     /// Whether all headers are rewritten, because h2's HPACK table no longer matches the client's.
@@ -83,7 +83,7 @@ impl Default for Filter {
             table: DynamicTable::default(),
             bdp_ping: BdpPing::default(),
             pass_bytes: PREFACE.len(),
-            held: Vec::new(),
+            partial: Vec::new(),
             needed_bytes: 0,
             rewrites: false,
             is_bypassed: false,
@@ -109,25 +109,25 @@ impl Filter {
     /// Removes and returns the buffered partial frame, if it is short. The caller places it in front of the next bytes
     /// that it reads and feeds both to the filter, which avoids copying the new bytes.
     pub(super) fn take_partial_frame(&mut self, capacity: usize) -> Option<Vec<u8>> {
-        let is_short = (1..=REREAD_BYTES_MAX.min(capacity / 2)).contains(&self.held.len());
-        is_short.then(|| std::mem::take(&mut self.held))
+        let is_short = (1..=REREAD_BYTES_MAX.min(capacity / 2)).contains(&self.partial.len());
+        is_short.then(|| std::mem::take(&mut self.partial))
     }
 
     /// Puts the partial frame back, because no more bytes have arrived.
-    pub(super) fn restore_partial_frame(&mut self, held: Vec<u8>) {
-        self.held = held;
+    pub(super) fn restore_partial_frame(&mut self, partial: Vec<u8>) {
+        self.partial = partial;
     }
 
     /// Filters received bytes. Returns the length of the prefix that passes unchanged, and appends to `out` the bytes
     /// that h2 must read after that prefix.
     pub(super) fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> usize {
-        if self.held.is_empty() {
+        if self.partial.is_empty() {
             return self.filter_frames(bytes, false, out);
         }
-        self.held.extend_from_slice(bytes);
-        if self.held.len() >= self.needed_bytes {
-            let held = std::mem::take(&mut self.held);
-            self.filter_frames(&held, true, out);
+        self.partial.extend_from_slice(bytes);
+        if self.partial.len() >= self.needed_bytes {
+            let partial = std::mem::take(&mut self.partial);
+            self.filter_frames(&partial, true, out);
         }
         0
     }
@@ -157,7 +157,7 @@ impl Filter {
                 FrameAction::Wait(count) => {
                     changed.get_or_insert(at);
                     self.needed_bytes = count;
-                    self.held = rest.to_vec();
+                    self.partial = rest.to_vec();
                     break;
                 }
             }
@@ -221,9 +221,9 @@ impl Filter {
         at: usize,
         out: &mut Vec<u8>,
     ) -> FrameAction {
-        let wrong =
-            FrameHeader::parse(&bytes[at..]).filter(|wrong| wrong.length <= FRAME_BYTES_MAX);
-        match wrong.map(|wrong| at + FRAME_HEADER_LEN + wrong.length) {
+        let header =
+            FrameHeader::parse(&bytes[at..]).filter(|header| header.length <= FRAME_BYTES_MAX);
+        match header.map(|header| at + FRAME_HEADER_LEN + header.length) {
             Some(end) if self.rewrites && bytes.len() < end => FrameAction::Wait(end),
             _ => self.bypass(head, out),
         }
@@ -251,8 +251,8 @@ impl Filter {
         let mut last = first;
         let mut end = 0;
         let mut continuations = 0;
-        let mut payload_of_first = 0..0;
-        let mut further = Vec::new();
+        let mut first_payload = 0..0;
+        let mut continuation_payloads = Vec::new();
         loop {
             let is_flood = continuations > CONTINUATIONS_MAX && !last.has_flag(END_HEADERS);
             if last.length > FRAME_BYTES_MAX || is_flood {
@@ -264,9 +264,9 @@ impl Filter {
                 return FrameAction::Wait(end);
             }
             if continuations == 0 {
-                payload_of_first = payload..end;
+                first_payload = payload..end;
             } else {
-                further.push(payload..end);
+                continuation_payloads.push(payload..end);
             }
             if last.has_flag(END_HEADERS) {
                 break;
@@ -279,11 +279,11 @@ impl Filter {
             continuations += 1;
         }
         // Parse only now, because a client may send the frames one at a time.
-        let Some(fields) = header_block(first, &bytes[payload_of_first]) else {
+        let Some(fields) = header_block(first, &bytes[first_payload]) else {
             return self.bypass(first, out);
         };
         let mut block = Cow::Borrowed(fields);
-        for payload in further {
+        for payload in continuation_payloads {
             block.to_mut().extend_from_slice(&bytes[payload]);
         }
         let next = match self.table.decode_block(&block) {

@@ -166,7 +166,7 @@ impl DynamicTable {
         self.entries.truncate(self.before.entries);
         self.state = self.before;
         let read = self.read(block, visit);
-        debug_assert!(read.is_ok(), "it could be read before");
+        debug_assert!(read.is_ok(), "the block was decoded successfully before");
     }
 
     /// Frees evicted entries, and the memory used by a large block. Must be called after each block.
@@ -334,15 +334,19 @@ fn decode_string(block: &mut &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> 
 }
 
 fn classify_field(name: &[u8], value: &[u8]) -> FieldValidity {
-    let odd = |is_odd| if is_odd { FieldValidity::NeedsRewrite } else { FieldValidity::Accepted };
+    let validity = |needs_rewrite| {
+        if needs_rewrite { FieldValidity::NeedsRewrite } else { FieldValidity::Accepted }
+    };
     if !value.iter().all(|byte| matches!(byte, b'\t' | b' '..=b'~' | 0x80..)) {
         return FieldValidity::Invalid;
     }
     match name {
-        b":authority" => odd(!is_plain_host(value) && Authority::try_from(value).is_err()),
-        b":path" => odd(!value.is_empty() && !is_plain_path(value) && path_needs_rewrite(value)),
-        b":scheme" => odd(Scheme::try_from(value).is_err()),
-        b":method" => odd(!value.iter().all(is_token) || matches!(value, [] | [ESCAPE, ..])),
+        b":authority" => validity(!is_plain_host(value) && Authority::try_from(value).is_err()),
+        b":path" => {
+            validity(!value.is_empty() && !is_plain_path(value) && path_needs_rewrite(value))
+        }
+        b":scheme" => validity(Scheme::try_from(value).is_err()),
+        b":method" => validity(!value.iter().all(is_token) || matches!(value, [] | [ESCAPE, ..])),
         _ if !name.is_empty() && name.iter().all(is_token_in_lower_case) => FieldValidity::Accepted,
         _ => FieldValidity::Invalid,
     }
@@ -386,7 +390,7 @@ mod tests {
     use super::*;
 
     /// Decodes `block` the given number of times. Returns how many entries and bytes the table still holds in memory.
-    fn left_of(blocks: usize, block: &[u8]) -> (usize, usize) {
+    fn table_size_after(blocks: usize, block: &[u8]) -> (usize, usize) {
         let mut table = DynamicTable::default();
         for _ in 0..blocks {
             table.decode_block(block).expect("a block");
@@ -404,7 +408,7 @@ mod tests {
         long_names.push(0);
         long_names.extend([0x7e, 0].repeat(1000));
         for block in [empty_fields, long_names] {
-            let (entries, bytes) = left_of(20, &block);
+            let (entries, bytes) = table_size_after(20, &block);
             assert!(entries <= 2 * EVICTED_ENTRIES_MAX, "{entries} entries");
             assert!(bytes <= 8 * EVICTED_BYTES_MAX, "{bytes} bytes");
         }

@@ -113,15 +113,15 @@ mod tests {
     fn what_does_not_end_with_ones_or_holds_the_end_is_no_string() {
         assert_eq!(decoded(&[0x00]), None, "a digit and three bits");
         assert_eq!(decoded(&[0xff]), None, "eight bits of padding");
-        assert_eq!(decoded(&[0xff, 0xff, 0xff, 0xff]), None, "the end itself");
+        assert_eq!(decoded(&[0xff, 0xff, 0xff, 0xff]), None, "the EOS symbol");
     }
 
     #[test]
     fn every_byte_has_one_code() {
-        let mut all: Vec<u8> =
+        let mut symbols: Vec<u8> =
             LENGTHS.iter().flat_map(|(_, bytes)| bytes.iter().copied()).collect();
-        all.sort_unstable();
-        assert_eq!(all, (0..=255).collect::<Vec<u8>>());
+        symbols.sort_unstable();
+        assert_eq!(symbols, (0..=255).collect::<Vec<u8>>());
         // Only the EOS code remains.
         assert_eq!(ENDS[LENGTHS.len() - 1], u32::MAX << 2);
     }

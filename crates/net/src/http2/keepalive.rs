@@ -64,6 +64,6 @@ impl KeepAlive {
 
 /// Adds a duration. On overflow, returns a time in the far future.
 fn deadline_after(instant: Instant, duration: Duration) -> Instant {
-    const FAR: Duration = Duration::from_secs(86_400 * 365);
-    instant + duration.min(FAR)
+    const FAR_FUTURE: Duration = Duration::from_secs(86_400 * 365);
+    instant + duration.min(FAR_FUTURE)
 }

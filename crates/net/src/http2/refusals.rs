@@ -66,11 +66,11 @@ impl ErrorFrameScanner {
         written: &'a [u8],
         on_error: &mut impl FnMut(u32, Reason, &[u8]),
     ) -> &'a [u8] {
-        let wanted = match FrameHeader::parse(&self.buf) {
+        let needed = match FrameHeader::parse(&self.buf) {
             None => FRAME_HEADER_LEN,
             Some(head) => FRAME_HEADER_LEN + head.length.min(PAYLOAD_BYTES_MAX),
         };
-        let (part, rest) = written.split_at(written.len().min(wanted - self.buf.len()));
+        let (part, rest) = written.split_at(written.len().min(needed - self.buf.len()));
         self.buf.extend_from_slice(part);
         let Some(head) = FrameHeader::parse(&self.buf) else { return rest };
         let is_error_frame = matches!(head.kind, RST_STREAM | GOAWAY);
@@ -151,10 +151,10 @@ mod tests {
         .concat();
         for at in 0..written.len() {
             let mut refusals = ErrorFrameScanner::default();
-            let mut told = Vec::new();
+            let mut reported = Vec::new();
             for part in [&written[..at], &written[at..]] {
                 refusals.scan(part, |stream, code, debug_data| {
-                    told.push((stream, code, debug_data.to_vec()))
+                    reported.push((stream, code, debug_data.to_vec()))
                 });
             }
             let expected = [
@@ -162,7 +162,7 @@ mod tests {
                 (3, Reason::PROTOCOL_ERROR, Vec::new()),
                 (0, Reason::ENHANCE_YOUR_CALM, b"too_many_resets".to_vec()),
             ];
-            assert_eq!(told, expected, "at {at}");
+            assert_eq!(reported, expected, "at {at}");
         }
     }
 }

@@ -67,21 +67,21 @@ impl<S: AsyncRead + Unpin> AsyncRead for FilteredSocket<S> {
             this.ready = Vec::new();
             this.consumed = 0;
             let before = buffer.filled().len();
-            let held = this.filter.take_partial_frame(buffer.remaining()).unwrap_or_default();
-            buffer.put_slice(&held);
-            let is_read = Pin::new(&mut this.socket).poll_read(cx, buffer)?.is_ready();
+            let partial = this.filter.take_partial_frame(buffer.remaining()).unwrap_or_default();
+            buffer.put_slice(&partial);
+            let is_ready = Pin::new(&mut this.socket).poll_read(cx, buffer)?.is_ready();
             let received = &buffer.filled()[before..];
-            if received.len() == held.len() {
+            if received.len() == partial.len() {
                 buffer.set_filled(before);
-                if !held.is_empty() {
-                    this.filter.restore_partial_frame(held);
+                if !partial.is_empty() {
+                    this.filter.restore_partial_frame(partial);
                 }
-                return if is_read { Poll::Ready(Ok(())) } else { Poll::Pending };
+                return if is_ready { Poll::Ready(Ok(())) } else { Poll::Pending };
             }
             this.last_received.set(Instant::now());
-            let passed = this.filter.feed(received, &mut this.ready);
-            buffer.set_filled(before + passed);
-            if passed > 0 {
+            let filtered_len = this.filter.feed(received, &mut this.ready);
+            buffer.set_filled(before + filtered_len);
+            if filtered_len > 0 {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -105,14 +105,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FilteredSocket<S> {
         let this = &mut *self;
         ready!(this.windows.poll_write(cx, &mut this.socket))?;
         let written = match this.windows.take_settings(slices) {
-            Some(taken) => taken,
+            Some(length) => length,
             None => ready!(Pin::new(&mut this.socket).poll_write_vectored(cx, slices))?,
         };
         this.filter.bdp_ping.on_write(written);
-        let mut left = written;
+        let mut remaining = written;
         for slice in slices {
-            let part = &slice[..left.min(slice.len())];
-            left -= part.len();
+            let part = &slice[..remaining.min(slice.len())];
+            remaining -= part.len();
             this.refusals.scan(part, |stream, code, debug_data| {
                 if stream != 0 {
                     this.windows.opener.abandoned().insert(stream);

@@ -47,11 +47,11 @@ pub fn unescape_path(path: &str) -> Cow<'_, str> {
 fn unescape(text: &str, mark: char) -> Cow<'_, str> {
     let Some(mut rest) = text.strip_prefix(mark) else { return Cow::Borrowed(text) };
     let mut out = Vec::with_capacity(rest.len());
-    while let Some((plain, escaped)) = rest.split_once('%') {
-        out.extend_from_slice(plain.as_bytes());
-        let (digits, behind) = escaped.split_at_checked(2).unwrap_or((escaped, ""));
+    while let Some((literal, escaped)) = rest.split_once('%') {
+        out.extend_from_slice(literal.as_bytes());
+        let (digits, tail) = escaped.split_at_checked(2).unwrap_or((escaped, ""));
         out.extend(u8::from_str_radix(digits, 16));
-        rest = behind;
+        rest = tail;
     }
     out.extend_from_slice(rest.as_bytes());
     Cow::Owned(String::from_utf8_lossy(&out).into_owned())

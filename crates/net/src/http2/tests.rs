@@ -29,10 +29,10 @@ pub(super) fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> 
     [&length[1..], &[kind, flags, 0, 0, 0, stream], payload].concat()
 }
 
-/// Encodes a literal header field. `how` selects whether the field is added to the HPACK table.
-fn field(how: u8, name: &str, value: &str) -> Vec<u8> {
+/// Encodes a literal header field. `representation` selects whether the field is added to the HPACK table.
+fn field(representation: u8, name: &str, value: &str) -> Vec<u8> {
     let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
-    [vec![how], text(name), text(value)].concat()
+    [vec![representation], text(name), text(value)].concat()
 }
 
 const INDEXED: u8 = 0x40;
@@ -51,7 +51,7 @@ pub(super) fn call(authority: &str) -> Vec<u8> {
 }
 
 /// The same headers, encoded as references to the HPACK table.
-const AGAIN: &[u8] = &[0x83, 0x86, 0xbf, 0xbe];
+const INDEXED_CALL: &[u8] = &[0x83, 0x86, 0xbf, 0xbe];
 
 /// A connection whose client has sent all its bytes and keeps the connection open.
 struct Sent<'a> {
@@ -82,21 +82,25 @@ impl AsyncRead for Sent<'_> {
 /// is read `capacity` bytes at a time.
 fn pass_into(capacity: usize, bytes: &[u8], size: usize) -> Vec<u8> {
     let bytes = [PREFACE, bytes].concat();
-    let heard = LastReceived::new(Cell::new(Instant::now()));
+    let last_received = LastReceived::new(Cell::new(Instant::now()));
     let windows = Windows::new(0, WindowOpener::default());
-    let mut socket =
-        pin!(FilteredSocket::new(join(Sent { bytes: &bytes, size }, sink()), None, heard, windows));
+    let mut socket = pin!(FilteredSocket::new(
+        join(Sent { bytes: &bytes, size }, sink()),
+        None,
+        last_received,
+        windows
+    ));
     let cx = &mut Context::from_waker(Waker::noop());
-    let mut all = Vec::new();
+    let mut output = Vec::new();
     let mut part = vec![0; capacity];
     loop {
         let mut part = ReadBuf::new(&mut part);
         match socket.as_mut().poll_read(cx, &mut part) {
-            Poll::Pending => return all,
-            Poll::Ready(read) => read.expect("it goes on"),
+            Poll::Pending => return output,
+            Poll::Ready(read) => read.expect("the read succeeds"),
         }
-        assert!(!part.filled().is_empty(), "that would be the end");
-        all.extend_from_slice(part.filled());
+        assert!(!part.filled().is_empty(), "an empty read would signal EOF");
+        output.extend_from_slice(part.filled());
     }
 }
 
@@ -134,23 +138,30 @@ fn hosts(bytes: &[u8]) -> Vec<String> {
 
 #[test]
 fn an_odd_authority_becomes_the_host_also_where_the_table_has_it() {
-    for odd in ["#initially=[http://a:1]", "a:1,b:2", "%2Ftmp%2Fsocket", ""] {
-        let bytes =
-            [frame(1, 5, 1, &call(odd)), frame(1, 5, 3, AGAIN), frame(1, 5, 5, &call("a:1"))]
-                .concat();
-        assert_eq!(hosts(&[PREFACE, &bytes].concat()), ["a:1"], "the library by itself");
+    for unusual in ["#initially=[http://a:1]", "a:1,b:2", "%2Ftmp%2Fsocket", ""] {
+        let bytes = [
+            frame(1, 5, 1, &call(unusual)),
+            frame(1, 5, 3, INDEXED_CALL),
+            frame(1, 5, 5, &call("a:1")),
+        ]
+        .concat();
+        assert_eq!(hosts(&[PREFACE, &bytes].concat()), ["a:1"], "h2 without the filter");
         for size in 1..bytes.len() + 1 {
-            assert_eq!(hosts(&pass(&bytes, size)), [odd, odd, "a:1"], "parts of {size} bytes");
+            assert_eq!(
+                hosts(&pass(&bytes, size)),
+                [unusual, unusual, "a:1"],
+                "parts of {size} bytes"
+            );
         }
     }
 }
 
 #[test]
 fn a_wrong_order_with_an_odd_authority_is_refused_and_the_connection_goes_on() {
-    let odd = &b"\x01\x03a,b"[..];
+    let unusual = &b"\x01\x03a,b"[..];
     let path = &b"\x84"[..];
     let host = &b"\0\x04host\x01x"[..];
-    for fields in [[path, host, odd], [path, b"\x01\x03a:1", odd], [odd, host, path]] {
+    for fields in [[path, host, unusual], [path, b"\x01\x03a:1", unusual], [unusual, host, path]] {
         // POST and http come first.
         let block = [&b"\x83\x86"[..], &fields.concat()].concat();
         let bytes = [frame(1, 5, 1, &block), frame(1, 5, 3, &call("a:1"))].concat();
@@ -178,7 +189,7 @@ fn an_odd_authority_is_found_in_frames_of_every_form() {
             frame(1, END_STREAM | PADDED | PRIORITY, 1, &padded),
             frame(9, 0, 1, middle),
             frame(9, END_HEADERS, 1, last),
-            frame(1, END_STREAM | END_HEADERS, 3, AGAIN),
+            frame(1, END_STREAM | END_HEADERS, 3, INDEXED_CALL),
         ];
         assert_eq!(hosts(&pass(&bytes.concat(), 10)), ["a,b", "a,b"], "cut at {at}");
     }
@@ -189,7 +200,11 @@ fn the_host_that_a_client_names_beside_an_odd_authority_does_not_count() {
     let block = [call("a,b"), field(NOT_INDEXED, "host", "other")].concat();
     assert_eq!(hosts(&pass(&frame(1, 5, 1, &block), 100)), ["a,b"]);
     let block = [call(""), field(NOT_INDEXED, "host", "other")].concat();
-    assert_eq!(hosts(&pass(&frame(1, 5, 1, &block), 100)), ["other"], "it names none");
+    assert_eq!(
+        hosts(&pass(&frame(1, 5, 1, &block), 100)),
+        ["other"],
+        "the request has no authority"
+    );
 }
 
 #[test]
@@ -220,19 +235,19 @@ fn headers_that_no_client_may_send_are_not_held_back() {
     assert!(pass(&bytes, 1000).len() > bytes.len() - 20_000);
 }
 
-/// Whether the request as received without the filter (`alone`) equals the request as received through the filter
-/// (`behind`), apart from a path that had to be escaped for h2.
-fn is_same(alone: &Request<()>, behind: &Request<()>) -> bool {
-    let spelled = behind.uri().path_and_query().map_or("", |path| path.as_str());
-    (spelling::unescape_path(spelled) != spelled || alone.uri() == behind.uri())
-        && alone.method() == behind.method()
-        && alone.headers() == behind.headers()
+/// Whether the request as received without the filter (`direct`) equals the request as received through the filter
+/// (`filtered`), apart from a path that had to be escaped for h2.
+fn is_same(direct: &Request<()>, filtered: &Request<()>) -> bool {
+    let path = filtered.uri().path_and_query().map_or("", |path| path.as_str());
+    (spelling::unescape_path(path) != path || direct.uri() == filtered.uri())
+        && direct.method() == filtered.method()
+        && direct.headers() == filtered.headers()
 }
 
 /// Whether the client sends more headers, or data after END_STREAM, on a stream that h2 rejects without the filter.
-/// `alone` lists the requests that h2 accepts without the filter. h2 ignores such frames if it has rejected the
+/// `direct` lists the requests that h2 accepts without the filter. h2 ignores such frames if it has rejected the
 /// request, but closes the connection if the filter has repaired the request.
-fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
+fn continues_refused(mut bytes: &[u8], direct: &[(u32, Request<()>)]) -> bool {
     let mut refused = Vec::new();
     let mut ended = Vec::new();
     while let Some(head) = FrameHeader::parse(bytes) {
@@ -240,7 +255,7 @@ fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
         match head.kind {
             0 if ended.contains(&stream) => return true,
             1 if refused.contains(&stream) => return true,
-            1 if alone.iter().all(|(other, _)| *other != stream) => refused.push(stream),
+            1 if direct.iter().all(|(other, _)| *other != stream) => refused.push(stream),
             _ => {}
         }
         if head.kind <= 1 && bytes[4] & END_STREAM != 0 && refused.contains(&stream) {
@@ -256,10 +271,10 @@ fn continues_refused(mut bytes: &[u8], alone: &[(u32, Request<()>)]) -> bool {
 #[test]
 fn fuzzed_frames_pass_as_the_library_takes_them() {
     let seeds = [
-        [frame(1, 5, 1, &call("a,b")), frame(1, 5, 3, AGAIN)].concat(),
-        [frame(1, 4, 1, &call("a:1")), frame(0, 0, 1, b""), frame(0, 1, 1, b"abc"), frame(1, 5, 3, AGAIN)].concat(),
-        [frame(1, 0x2c, 1, &[&[1, 0, 0, 0, 0, 7], &call("a:1")[..], &[0]].concat()), frame(1, 5, 3, AGAIN)].concat(),
-        [frame(1, 1, 1, &call("a:1")[..9]), frame(9, 4, 1, &call("a:1")[9..]), frame(1, 5, 3, AGAIN)].concat(),
+        [frame(1, 5, 1, &call("a,b")), frame(1, 5, 3, INDEXED_CALL)].concat(),
+        [frame(1, 4, 1, &call("a:1")), frame(0, 0, 1, b""), frame(0, 1, 1, b"abc"), frame(1, 5, 3, INDEXED_CALL)].concat(),
+        [frame(1, 0x2c, 1, &[&[1, 0, 0, 0, 0, 7], &call("a:1")[..], &[0]].concat()), frame(1, 5, 3, INDEXED_CALL)].concat(),
+        [frame(1, 1, 1, &call("a:1")[..9]), frame(9, 4, 1, &call("a:1")[9..]), frame(1, 5, 3, INDEXED_CALL)].concat(),
         [frame(1, 5, 1, &[&[0x20, 0x3f, 0xe1, 0x1f], &call("a:1")[..]].concat()), frame(3, 0, 1, &[0, 0, 0, 8])].concat(),
         // `www.example.com` and `custom-key` in the Huffman code.
         frame(
@@ -271,22 +286,25 @@ fn fuzzed_frames_pass_as_the_library_takes_them() {
     ];
     let target = Target::new(env!("CARGO_MANIFEST_DIR"), "frames").seeds(seeds);
     target.memory(16 << 20, 4096).run(|input| {
-        let behind = pass(input, usize::MAX);
+        let filtered = pass(input, usize::MAX);
         for (capacity, size) in [(8192, 1), (8192, 7), (8192, 100), (1, 9), (30, 30)] {
             let parts = pass_into(capacity, input, size);
-            assert_eq!(parts, behind, "in parts of {size} bytes into {capacity}");
+            assert_eq!(parts, filtered, "in parts of {size} bytes into {capacity}");
         }
-        let alone = accepted(&[PREFACE, input].concat());
-        let behind = accepted(&behind);
-        let may_have_ended = behind.is_empty() && continues_refused(input, &alone);
-        for (stream, request) in alone.iter().filter(|_| !may_have_ended) {
-            let same = behind.iter().find(|(other, _)| other == stream);
-            assert!(same.is_some_and(|(_, same)| is_same(request, same)), "{request:?}, {same:?}");
+        let direct = accepted(&[PREFACE, input].concat());
+        let filtered = accepted(&filtered);
+        let may_have_ended = filtered.is_empty() && continues_refused(input, &direct);
+        for (stream, request) in direct.iter().filter(|_| !may_have_ended) {
+            let matching = filtered.iter().find(|(other, _)| other == stream);
+            assert!(
+                matching.is_some_and(|(_, matching)| is_same(request, matching)),
+                "{request:?}, {matching:?}"
+            );
         }
         shape(&[
-            alone.len() + 1,
-            behind.len() + 1,
-            behind.iter().map(|(_, r)| r.headers().len()).sum(),
+            direct.len() + 1,
+            filtered.len() + 1,
+            filtered.iter().map(|(_, r)| r.headers().len()).sum(),
         ])
     });
 }

@@ -53,10 +53,10 @@ static PERMITS: AtomicUsize = AtomicUsize::new(0);
 struct Permit;
 
 impl Permit {
-    fn try_acquire(most: usize) -> Option<Self> {
-        let held = PERMITS.fetch_add(1, Ordering::Relaxed);
+    fn try_acquire(max: usize) -> Option<Self> {
+        let in_use = PERMITS.fetch_add(1, Ordering::Relaxed);
         let permit = Self;
-        (held < most).then_some(permit)
+        (in_use < max).then_some(permit)
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) struct WideWindows {
     permits_max: usize,
     /// When h2's initial SETTINGS frame was sent. None once the client has acknowledged it.
     settings_sent_at: Option<Instant>,
-    is_distant: bool,
+    has_high_latency: bool,
     /// Number of bytes that have been received but not yet read by a service.
     unread: usize,
     /// Number of requests that arrived in several parts and still have a reader.
@@ -121,11 +121,11 @@ impl WideWindows {
     /// acknowledges h2's own SETTINGS frame.
     pub(super) fn take_acknowledgement(&mut self) -> bool {
         if let Some(sent_at) = self.settings_sent_at.take() {
-            self.is_distant = sent_at.elapsed() >= ROUND_TRIP_MIN;
+            self.has_high_latency = sent_at.elapsed() >= ROUND_TRIP_MIN;
         }
-        let is_own = self.unacknowledged > 0;
-        self.unacknowledged -= usize::from(is_own);
-        is_own
+        let is_for_update = self.unacknowledged > 0;
+        self.unacknowledged -= usize::from(is_for_update);
+        is_for_update
     }
 
     /// Records a change in one stream's number of unread bytes. Returns whether the connection's task must be woken.
@@ -152,7 +152,7 @@ impl WideWindows {
     /// response.
     pub(super) fn on_request(&mut self, bytes: usize) {
         self.open_requests -= 1;
-        if self.is_distant
+        if self.has_high_latency
             && !self.is_concurrent
             && bytes > self.narrow_window as usize
             && self.unread < UNREAD_STEP

@@ -27,7 +27,7 @@ const FULL_WINDOW: u32 = 1 << 20;
 pub(super) const LIBRARY_WINDOW: u32 = FULL_WINDOW + EXTRA_WINDOW;
 const _: () = assert!(
     LIBRARY_WINDOW / 3 < FULL_WINDOW,
-    "the library enlarges a window only when a third of it has been read"
+    "h2 enlarges a window only when a third of it has been read"
 );
 /// Maximum number of requests that can wait for memory after filling their initial window. The connection window has
 /// room for all these requests, so they do not block other streams.
@@ -111,7 +111,7 @@ impl Windows {
         slices.iter().for_each(|slice| self.unwritten.put_slice(slice));
         let mut settings = self.unwritten[FRAME_HEADER_LEN..].chunks_exact_mut(SETTING_BYTES);
         let window = settings.find(|setting| setting.starts_with(&INITIAL_WINDOW_SIZE));
-        let window = window.expect("a server begins with its settings");
+        let window = window.expect("a server's first frame is SETTINGS");
         window[INITIAL_WINDOW_SIZE.len()..].copy_from_slice(&self.first.to_be_bytes());
         self.opener.wide().on_first_settings();
         Some(self.unwritten.len())

@@ -52,17 +52,17 @@ struct ConfirmationCache(Mutex<HashMap<Caller, Confirmation>>);
 
 impl ConfirmationCache {
     fn get(&self, caller: &Caller, now: Instant) -> Option<Confirmation> {
-        let mut all = self.0.lock();
-        all.retain(|_, at| Arc::strong_count(at) > 1 || now < **at + CONFIRMATION_TTL);
-        all.get(caller).cloned()
+        let mut cache = self.0.lock();
+        cache.retain(|_, at| Arc::strong_count(at) > 1 || now < **at + CONFIRMATION_TTL);
+        cache.get(caller).cloned()
     }
 
     fn insert(&self, caller: Caller, now: Instant) -> Confirmation {
-        let mut all = self.0.lock();
-        if all.len() >= CONFIRMED_MAX {
+        let mut cache = self.0.lock();
+        if cache.len() >= CONFIRMED_MAX {
             return Arc::new(now);
         }
-        Arc::clone(all.entry(caller).or_insert_with(|| Arc::new(now)))
+        Arc::clone(cache.entry(caller).or_insert_with(|| Arc::new(now)))
     }
 }
 
@@ -82,9 +82,9 @@ impl AddressVerifier {
         if checked.is_ok() || identity.dns_names.is_empty() {
             return checked.map(|()| None).map_err(|error| error.to_string());
         }
-        let known = self.confirmed.get(&(remote, identity.dns_names.clone()), Instant::now());
-        if known.is_some() {
-            return Ok(known);
+        let cached = self.confirmed.get(&(remote, identity.dns_names.clone()), Instant::now());
+        if cached.is_some() {
+            return Ok(cached);
         }
         let look_up = |lookups, sources| self.look_up(lookups, sources, identity.clone(), remote);
         let mut forward = pin!(look_up(&self.forward, &[Source::Addresses]));
@@ -116,8 +116,8 @@ impl AddressVerifier {
         let search = move || {
             let caller = (remote, identity.dns_names.clone());
             let started_at = Instant::now();
-            let known = || confirmed.get(&caller, Instant::now());
-            let is_wanted = &|| known().is_none() && started_at.elapsed() < SEARCH_TIMEOUT;
+            let cached = || confirmed.get(&caller, Instant::now());
+            let is_wanted = &|| cached().is_none() && started_at.elapsed() < SEARCH_TIMEOUT;
             let mut failure = String::new();
             for &source in sources {
                 match check_remote(&identity, remote, &SystemResolver { source, is_wanted }) {
@@ -125,7 +125,7 @@ impl AddressVerifier {
                     Err(error) => failure = error.to_string(),
                 }
             }
-            known().ok_or(failure)
+            cached().ok_or(failure)
         };
         lookups.run(remote, search).await?
     }

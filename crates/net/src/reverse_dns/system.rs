@@ -40,7 +40,9 @@ impl Resolver for SystemResolver<'_> {
         match self.source {
             Source::AllNames | Source::FirstName => Ok(Vec::new()),
             _ if !(self.is_wanted)() => Err(io::ErrorKind::TimedOut.into()),
-            Source::Addresses => Ok((name, 0).to_socket_addrs()?.map(|found| found.ip()).collect()),
+            Source::Addresses => {
+                Ok((name, 0).to_socket_addrs()?.map(|address| address.ip()).collect())
+            }
         }
     }
 }

@@ -87,18 +87,18 @@ struct AddressEntry {
 
 impl AddressEntry {
     fn new(addresses: &Addresses, remote: IpAddr) -> Self {
-        let mut known = addresses.lock();
-        let per_address = known.entry(remote).or_insert_with(|| Arc::new(Semaphore::new(1)));
+        let mut entries = addresses.lock();
+        let per_address = entries.entry(remote).or_insert_with(|| Arc::new(Semaphore::new(1)));
         Self { remote, per_address: Arc::clone(per_address), addresses: Arc::clone(addresses) }
     }
 }
 
 impl Drop for AddressEntry {
     fn drop(&mut self) {
-        let mut known = self.addresses.lock();
+        let mut entries = self.addresses.lock();
         // Only this entry and the map refer to the semaphore, so no other lookup is queued for this address.
         if Arc::strong_count(&self.per_address) == 2 {
-            known.remove(&self.remote);
+            entries.remove(&self.remote);
         }
     }
 }
@@ -118,51 +118,51 @@ mod tests {
     }
 
     /// Lets other tasks run.
-    async fn rest() {
+    async fn yield_to_tasks() {
         for _ in 0..4 {
             tokio::task::yield_now().await;
         }
     }
 
     /// Lookups that block until the test drops their channels.
-    struct Hanging {
+    struct BlockedLookups {
         lookups: Arc<LookupPool>,
-        begun: Arc<AtomicUsize>,
+        started: Arc<AtomicUsize>,
         gates: Vec<mpsc::Sender<()>>,
         tasks: JoinSet<Result<(), String>>,
     }
 
-    impl Hanging {
+    impl BlockedLookups {
         fn from(addresses: impl Iterator<Item = IpAddr>) -> Self {
-            let mut all = Self {
+            let mut blocked = Self {
                 lookups: Arc::default(),
-                begun: Arc::default(),
+                started: Arc::default(),
                 gates: Vec::new(),
                 tasks: JoinSet::new(),
             };
             for address in addresses {
                 let (gate, opened) = mpsc::channel::<()>();
-                let lookups = Arc::clone(&all.lookups);
-                let begun = Arc::clone(&all.begun);
-                all.gates.push(gate);
-                all.tasks.spawn(async move {
-                    let hang = move || {
-                        begun.fetch_add(1, Ordering::SeqCst);
+                let lookups = Arc::clone(&blocked.lookups);
+                let started = Arc::clone(&blocked.started);
+                blocked.gates.push(gate);
+                blocked.tasks.spawn(async move {
+                    let block = move || {
+                        started.fetch_add(1, Ordering::SeqCst);
                         let _ = opened.recv();
                     };
-                    lookups.run(address, hang).await
+                    lookups.run(address, block).await
                 });
             }
-            all
+            blocked
         }
 
         async fn end(mut self) -> usize {
             self.gates.clear();
-            while let Some(done) = self.tasks.join_next().await {
-                assert_eq!(done.expect("no panic"), Ok(()));
+            while let Some(result) = self.tasks.join_next().await {
+                assert_eq!(result.expect("the task does not panic"), Ok(()));
             }
             assert_eq!(self.lookups.permits.available_permits(), LOOKUPS_MAX);
-            self.begun.load(Ordering::SeqCst)
+            self.started.load(Ordering::SeqCst)
         }
     }
 
@@ -170,23 +170,23 @@ mod tests {
     fn look_ups_that_hang_keep_no_reads_waiting_and_are_few() {
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build();
         runtime.expect("a runtime").block_on(async {
-            let hanging = Hanging::from((0..=LOOKUPS_MAX).map(address));
-            rest().await;
-            assert_eq!(hanging.lookups.permits.available_permits(), 0);
-            assert_eq!(tokio::task::spawn_blocking(|| 7).await.expect("it ran"), 7);
-            assert_eq!(hanging.end().await, LOOKUPS_MAX + 1);
+            let blocked = BlockedLookups::from((0..=LOOKUPS_MAX).map(address));
+            yield_to_tasks().await;
+            assert_eq!(blocked.lookups.permits.available_permits(), 0);
+            assert_eq!(tokio::task::spawn_blocking(|| 7).await.expect("the lookup ran"), 7);
+            assert_eq!(blocked.end().await, LOOKUPS_MAX + 1);
         });
     }
 
     #[tokio::test(flavor = "current_thread")]
     async fn an_address_has_one_look_up_at_a_time_and_leaves_the_others_to_others() {
-        let hanging = Hanging::from((0..20).map(|_| address(1)));
-        rest().await;
-        assert_eq!(hanging.lookups.permits.available_permits(), LOOKUPS_MAX - 1);
-        let other = hanging.lookups.run(address(2), || 7).await;
+        let blocked = BlockedLookups::from((0..20).map(|_| address(1)));
+        yield_to_tasks().await;
+        assert_eq!(blocked.lookups.permits.available_permits(), LOOKUPS_MAX - 1);
+        let other = blocked.lookups.run(address(2), || 7).await;
         assert_eq!(other, Ok(7));
-        let lookups = Arc::clone(&hanging.lookups);
-        assert_eq!(hanging.end().await, 20);
+        let lookups = Arc::clone(&blocked.lookups);
+        assert_eq!(blocked.end().await, 20);
         assert!(lookups.addresses.lock().is_empty(), "no address is remembered");
     }
 }

@@ -27,8 +27,12 @@ pub(super) async fn read_client_hello<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let reader =
-        HelloReader { stream, left: CLIENT_HELLO_BYTES_MAX, read: Vec::new(), alert: Vec::new() };
+    let reader = HelloReader {
+        stream,
+        remaining: CLIENT_HELLO_BYTES_MAX,
+        read: Vec::new(),
+        alert: Vec::new(),
+    };
     let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), reader);
     let error = match (&mut acceptor).await {
         Ok(started) => {
@@ -62,7 +66,7 @@ where
 /// Wraps a connection before its handshake, and limits how many bytes are read for the ClientHello.
 struct HelloReader<S> {
     stream: S,
-    left: usize,
+    remaining: usize,
     /// The received bytes, for the error message if rustls refuses them.
     read: Vec<u8>,
     /// The alert that rustls wrote, if any. rustls writes nothing else before the handshake.
@@ -88,17 +92,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for HelloReader<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Poll::Ready(Err(io::Error::other("the first message is too long")));
         }
-        let mut part = vec![0; into.remaining().min(self.left)];
+        let mut part = vec![0; buffer.remaining().min(self.remaining)];
         let mut read = ReadBuf::new(&mut part);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
-        self.left -= read.filled().len();
+        self.remaining -= read.filled().len();
         self.read.extend_from_slice(read.filled());
-        into.put_slice(read.filled());
+        buffer.put_slice(read.filled());
         Poll::Ready(Ok(()))
     }
 }

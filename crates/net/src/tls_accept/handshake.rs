@@ -51,10 +51,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Handshake<'a, S> {
         hello: Option<Arc<Hello>>,
     ) -> Result<Self, HandshakeError> {
         let tls = Arc::clone(tls);
-        let arrived = Instant::now();
+        let received_at = Instant::now();
         let accepted = Box::new(started.accepted);
         let mut socket = started.io;
-        let step = move || answer_hello(&tls, *accepted, hello.as_ref(), arrived);
+        let step = move || respond_to_hello(&tls, *accepted, hello.as_ref(), received_at);
         let session = send(&mut socket, workers.run(remote, Stage::Hello, step).await?).await?;
         Ok(Self { workers, remote, socket, session, received: 0 })
     }
@@ -92,18 +92,18 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Handshake<'a, S> {
     }
 }
 
-fn answer_hello(
+fn respond_to_hello(
     tls: &etched_tls::Server,
     accepted: Accepted,
     hello: Option<&Arc<Hello>>,
-    arrived: Instant,
+    received_at: Instant,
 ) -> Step {
     let groups = accepted.client_hello().named_groups().unwrap_or_default();
-    let config = match tls.handshake_config(groups, hello, arrived) {
+    let config = match tls.handshake_config(groups, hello, received_at) {
         Ok(config) => config,
         Err(error) => return (Err(HandshakeError::Other(error.to_string())), Vec::new()),
     };
-    let answer = || match accepted.into_connection(Arc::clone(&config)) {
+    let respond = || match accepted.into_connection(Arc::clone(&config)) {
         Ok(mut connection) => {
             let output = take_output(&mut connection);
             (Ok(Box::new(Session { connection, config })), output)
@@ -115,8 +115,8 @@ fn answer_hello(
         }
     };
     match hello {
-        Some(hello) => hello.while_hashed(answer),
-        None => answer(),
+        Some(hello) => hello.while_hashed(respond),
+        None => respond(),
     }
 }
 

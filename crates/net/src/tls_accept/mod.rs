@@ -111,7 +111,7 @@ impl TlsAcceptor {
     pub async fn begins_secure(&self, stream: &impl Peek) -> io::Result<Option<bool>> {
         let first = self.state.hellos.wait_for(stream.begins_secure());
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, first).await {
-            Ok(Ok(begins)) => begins.map(Some),
+            Ok(Ok(is_tls)) => is_tls.map(Some),
             Ok(Err(_)) | Err(_) => Ok(None),
         }
     }
@@ -124,7 +124,7 @@ impl TlsAcceptor {
         let mut first = Vec::new();
         let handshaking = self.handshake(stream, remote, &mut first);
         let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshaking).await {
-            Ok(Ok(known)) => return Some(known),
+            Ok(Ok(client)) => return Some(client),
             Ok(Err(error)) => error,
             Err(_) => HandshakeError::Other("the handshake took too long".to_owned()),
         };
@@ -142,12 +142,12 @@ impl TlsAcceptor {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let AcceptorState { tls, hellos, replies, long_replies, workers, .. } = &*self.state;
-        let beginning = async {
+        let first_step = async {
             let (started, hello) = read_client_hello(stream, first).await?;
             Handshake::begin(tls, workers, remote, started, hello).await
         };
         // The stages are boxed, so that a waiting connection reserves memory only for its current stage.
-        let mut handshake = hellos.wait_for(Box::pin(beginning)).await??;
+        let mut handshake = hellos.wait_for(Box::pin(first_step)).await??;
         handshake = replies.wait_for(Box::pin(handshake.run(Stage::Reply))).await??;
         if handshake.stage().is_some() {
             handshake = long_replies.wait_for(Box::pin(handshake.run(Stage::LongReply))).await??;
@@ -161,10 +161,10 @@ impl TlsAcceptor {
         let (common_name, confirmation) = identified.unzip();
         let presence =
             leaf.map(|leaf| self.state.tls.note_caller(leaf, remote.map(|from| from.ip())));
-        let names_users = self.state.tls.info().client_cert_auth;
+        let uses_cert_auth = self.state.tls.info().client_cert_auth;
         Ok(TlsClient {
             stream,
-            common_name: common_name.filter(|_| names_users),
+            common_name: common_name.filter(|_| uses_cert_auth),
             _confirmation: confirmation.flatten(),
             _presence: presence,
         })

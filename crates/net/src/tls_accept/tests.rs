@@ -6,9 +6,10 @@ use tokio::sync::oneshot;
 use super::*;
 
 fn acceptor() -> (tempfile::TempDir, TlsAcceptor) {
-    let directory = tempfile::tempdir().expect("a folder");
+    let directory = tempfile::tempdir().expect("a temporary directory");
     let info = etched_tls::self_signed(directory.path(), &["localhost".to_owned()], 1);
-    let tls = etched_tls::Server::new(info.expect("a certificate")).expect("its files");
+    let tls =
+        etched_tls::Server::new(info.expect("a certificate")).expect("the certificate files load");
     (directory, TlsAcceptor::new(tls, "client"))
 }
 
@@ -16,9 +17,9 @@ fn acceptor() -> (tempfile::TempDir, TlsAcceptor) {
 async fn a_client_that_says_nothing_is_dropped_at_the_deadline() {
     let (_directory, secured) = acceptor();
     let (_client, stream) = tokio::io::duplex(1 << 10);
-    let began = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     assert!(secured.accept(stream, None).await.is_none());
-    assert_eq!(began.elapsed().as_secs(), HANDSHAKE_TIMEOUT.as_secs());
+    assert_eq!(started_at.elapsed().as_secs(), HANDSHAKE_TIMEOUT.as_secs());
 }
 
 /// Returns a ClientHello.
@@ -32,21 +33,21 @@ fn first_message() -> Vec<u8> {
     let name = "localhost".try_into().expect("a name");
     let mut client = rustls::ClientConnection::new(Arc::new(config), name).expect("a client");
     let mut bytes = Vec::new();
-    client.write_tls(&mut bytes).expect("written");
+    client.write_tls(&mut bytes).expect("the write succeeds");
     bytes
 }
 
 /// Lets other tasks run.
-async fn rest() {
+async fn yield_to_tasks() {
     for _ in 0..4 {
         tokio::task::yield_now().await;
     }
 }
 
 /// A socket that never receives data.
-struct Mute;
+struct SilentSocket;
 
-impl Peek for Mute {
+impl Peek for SilentSocket {
     async fn begins_secure(&self) -> io::Result<bool> {
         std::future::pending().await
     }
@@ -55,19 +56,19 @@ impl Peek for Mute {
 #[tokio::test(flavor = "current_thread", start_paused = true)]
 async fn where_plain_and_secure_share_an_address_the_first_byte_has_that_time_too() {
     let (_directory, secured) = acceptor();
-    let began = tokio::time::Instant::now();
-    assert_eq!(secured.begins_secure(&Mute).await.ok(), Some(None));
-    assert_eq!(began.elapsed().as_secs(), HANDSHAKE_TIMEOUT.as_secs());
-    let mut waiting = Box::pin(secured.begins_secure(&Mute));
+    let started_at = tokio::time::Instant::now();
+    assert_eq!(secured.begins_secure(&SilentSocket).await.ok(), Some(None));
+    assert_eq!(started_at.elapsed().as_secs(), HANDSHAKE_TIMEOUT.as_secs());
+    let mut waiting = Box::pin(secured.begins_secure(&SilentSocket));
     tokio::select! {
         biased;
-        _ = waiting.as_mut() => unreachable!("nothing comes"),
-        () = rest() => {}
+        _ = waiting.as_mut() => unreachable!("the client sends nothing"),
+        () = yield_to_tasks() => {}
     }
     let others: Vec<_> = (0..PENDING_MAX).map(|_| secured.state.hellos.enter()).collect();
-    let began = tokio::time::Instant::now();
-    assert_eq!(waiting.await.ok(), Some(None), "the oldest of too many");
-    assert_eq!(began.elapsed(), Duration::ZERO);
+    let started_at = tokio::time::Instant::now();
+    assert_eq!(waiting.await.ok(), Some(None), "the oldest pending connection is dropped");
+    assert_eq!(started_at.elapsed(), Duration::ZERO);
     drop(others);
 }
 
@@ -76,31 +77,31 @@ async fn who_waits_for_a_turn_is_dropped_at_the_deadline_too() {
     let (_directory, secured) = acceptor();
     secured.state.workers.lane(None, Stage::Hello).forget_permits(usize::MAX);
     let (mut client, stream) = tokio::io::duplex(1 << 12);
-    client.write_all(&first_message()).await.expect("sent");
-    let began = tokio::time::Instant::now();
+    client.write_all(&first_message()).await.expect("the write succeeds");
+    let started_at = tokio::time::Instant::now();
     assert!(secured.accept(stream, None).await.is_none());
-    assert_eq!(began.elapsed().as_secs(), HANDSHAKE_TIMEOUT.as_secs());
+    assert_eq!(started_at.elapsed().as_secs(), HANDSHAKE_TIMEOUT.as_secs());
 }
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_stalled_client_holds_no_place_in_the_pool() {
     let (_directory, secured) = acceptor();
     let (mut client, stream) = tokio::io::duplex(1 << 12);
-    let free_places = || {
+    let free_permits = || {
         let lane = |stage| secured.state.workers.lane(None, stage).available_permits();
         [Stage::Hello, Stage::Reply].map(lane)
     };
-    let all = free_places();
+    let initial_permits = free_permits();
     let message = first_message();
     let client = async {
-        rest().await;
-        assert_eq!(free_places(), all, "silent");
-        client.write_all(&message[..message.len() - 1]).await.expect("sent");
-        rest().await;
-        assert_eq!(free_places(), all, "within the ClientHello");
-        client.write_all(&message[message.len() - 1..]).await.expect("sent");
-        assert_eq!(client.read_u8().await.expect("an answer"), HANDSHAKE_RECORD);
-        assert_eq!(free_places(), all, "after the ClientHello");
+        yield_to_tasks().await;
+        assert_eq!(free_permits(), initial_permits, "silent");
+        client.write_all(&message[..message.len() - 1]).await.expect("the write succeeds");
+        yield_to_tasks().await;
+        assert_eq!(free_permits(), initial_permits, "within the ClientHello");
+        client.write_all(&message[message.len() - 1..]).await.expect("the write succeeds");
+        assert_eq!(client.read_u8().await.expect("a response"), HANDSHAKE_RECORD);
+        assert_eq!(free_permits(), initial_permits, "after the ClientHello");
         assert_eq!([secured.state.hellos.count(), secured.state.replies.count()], [0, 1]);
         drop(client);
     };
@@ -137,14 +138,14 @@ async fn of_too_many_silent_connections_the_oldest_is_dropped() {
     let mut oldest = std::pin::pin!(pending_connections.wait_for(std::future::pending::<()>()));
     tokio::select! {
         biased;
-        _ = oldest.as_mut() => unreachable!("there is room"),
-        () = rest() => {}
+        _ = oldest.as_mut() => unreachable!("the queue is not full yet"),
+        () = yield_to_tasks() => {}
     }
     let mut others: Vec<_> = (1..PENDING_MAX).map(|_| pending_connections.enter()).collect();
     tokio::select! {
         biased;
-        _ = oldest.as_mut() => unreachable!("there is room"),
-        () = rest() => {}
+        _ = oldest.as_mut() => unreachable!("the queue is not full yet"),
+        () = yield_to_tasks() => {}
     }
     others.push(pending_connections.enter());
     assert!(oldest.await.is_err());
@@ -160,18 +161,18 @@ async fn who_waits_for_a_turn_counts_among_those_that_are_bounded() {
     let (_directory, secured) = acceptor();
     secured.state.workers.lane(None, Stage::Hello).forget_permits(usize::MAX);
     let (mut client, stream) = tokio::io::duplex(1 << 12);
-    client.write_all(&first_message()).await.expect("sent");
+    client.write_all(&first_message()).await.expect("the write succeeds");
     let mut accepting = std::pin::pin!(secured.accept(stream, None));
     tokio::select! {
         biased;
-        _ = accepting.as_mut() => unreachable!("there is no turn"),
-        () = rest() => {}
+        _ = accepting.as_mut() => unreachable!("no worker permit is available"),
+        () = yield_to_tasks() => {}
     }
     assert_eq!(secured.state.hellos.count(), 1);
     let others: Vec<_> = (0..PENDING_MAX).map(|_| secured.state.hellos.enter()).collect();
-    let began = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     assert!(accepting.await.is_none());
-    assert_eq!(began.elapsed(), Duration::ZERO);
+    assert_eq!(started_at.elapsed(), Duration::ZERO);
     drop(others);
 }
 
@@ -184,22 +185,22 @@ async fn a_first_message_without_end_is_not_read_for_ever() {
     record.resize(5 + 0x1000, 0);
     let mut first = record.clone();
     first[5..9].copy_from_slice(&[1, 0, 0xff, 0xff]);
-    client.write_all(&first).await.expect("sent");
+    client.write_all(&first).await.expect("the write succeeds");
     for _ in 0..4 {
-        client.write_all(&record).await.expect("sent");
+        client.write_all(&record).await.expect("the write succeeds");
     }
-    let began = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     assert!(secured.accept(stream, None).await.is_none());
-    assert_eq!(began.elapsed(), Duration::ZERO);
+    assert_eq!(started_at.elapsed(), Duration::ZERO);
 }
 
 #[tokio::test(flavor = "current_thread", start_paused = true)]
 async fn what_is_no_handshake_is_dropped_at_once() {
     let (_directory, secured) = acceptor();
     let (mut client, stream) = tokio::io::duplex(1 << 10);
-    client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.expect("sent");
-    let began = tokio::time::Instant::now();
+    client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.expect("the write succeeds");
+    let started_at = tokio::time::Instant::now();
     assert!(secured.accept(stream, None).await.is_none());
-    assert_eq!(began.elapsed(), Duration::ZERO);
+    assert_eq!(started_at.elapsed(), Duration::ZERO);
     assert_eq!(secured.state.hellos.count(), 0);
 }

@@ -20,7 +20,7 @@ use super::error::HandshakeError;
 const ADDRESS_GROUPS: usize = 64;
 /// A lane's places in the pool, per worker: one for a running step, and one that keeps the worker busy afterwards.
 /// Further steps wait in the lane until their handshake times out.
-const PLACES_PER_WORKER: usize = 2;
+const PERMITS_PER_WORKER: usize = 2;
 
 /// How far a handshake has advanced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Workers {
     /// Uses at most half of the cores, so that a flood leaves the others to established connections.
     pub(super) fn new() -> Self {
         let threads = (etched_system::cores() / 2).max(1);
-        let lane = |_| Arc::new(Semaphore::new(PLACES_PER_WORKER * threads));
+        let lane = |_| Arc::new(Semaphore::new(PERMITS_PER_WORKER * threads));
         Self {
             pool: Pool::new("handshakes", threads),
             lanes: (0..ADDRESS_GROUPS).map(|_| std::array::from_fn(lane)).collect(),
@@ -59,9 +59,9 @@ impl Workers {
         step: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, HandshakeError> {
         // The semaphore is never closed, so there is no error.
-        let place = Arc::clone(self.lane(remote, stage)).acquire_owned().await;
+        let permit = Arc::clone(self.lane(remote, stage)).acquire_owned().await;
         let task = Task::new(move || {
-            let _place = place;
+            let _permit = permit;
             step()
         });
         if self.pool.submit(&task).is_err() {

@@ -37,7 +37,7 @@ impl Endpoints {
     /// Connects to one of the active endpoints. Returns None if all of them fail.
     pub(super) async fn connect(&self) -> Option<TcpStream> {
         loop {
-            let endpoint = self.pick(|below| getrandom::u32().unwrap_or(0) % below)?;
+            let endpoint = self.pick(|bound| getrandom::u32().unwrap_or(0) % bound)?;
             match endpoint.connect().await {
                 Ok(stream) => return Some(stream),
                 Err(error) => {
@@ -85,20 +85,20 @@ impl Endpoints {
     fn pick(&self, random: impl Fn(u32) -> u32) -> Option<&Endpoint> {
         let active = || self.all.iter().filter(|endpoint| endpoint.is_active.get());
         let priority = active().map(|endpoint| endpoint.record.priority).min()?;
-        let class = active().filter(|endpoint| endpoint.record.priority == priority);
-        let (weighted, weightless): (Vec<_>, Vec<_>) =
-            class.partition(|endpoint| endpoint.record.weight > 0);
+        let candidates = active().filter(|endpoint| endpoint.record.priority == priority);
+        let (weighted, unweighted): (Vec<_>, Vec<_>) =
+            candidates.partition(|endpoint| endpoint.record.weight > 0);
         let total: u32 = weighted.iter().map(|endpoint| u32::from(endpoint.record.weight)).sum();
-        if total == 0 || (!weightless.is_empty() && random(ZERO_WEIGHT_ONE_IN) == 0) {
+        if total == 0 || (!unweighted.is_empty() && random(ZERO_WEIGHT_ONE_IN) == 0) {
             let round_robin = self.round_robin.replace(self.round_robin.get().wrapping_add(1));
-            return Some(weightless[round_robin % weightless.len()]);
+            return Some(unweighted[round_robin % unweighted.len()]);
         }
-        let mut left = random(total);
+        let mut remaining = random(total);
         weighted.into_iter().find(|endpoint| {
             let weight = u32::from(endpoint.record.weight);
-            let is_it = left < weight;
-            left = left.saturating_sub(weight);
-            is_it
+            let is_chosen = remaining < weight;
+            remaining = remaining.saturating_sub(weight);
+            is_chosen
         })
     }
 }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     fn picked(endpoints: &Endpoints, number: u32) -> Option<&str> {
-        endpoints.pick(|below| number.min(below - 1)).map(|endpoint| &*endpoint.record.host)
+        endpoints.pick(|bound| number.min(bound - 1)).map(|endpoint| &*endpoint.record.host)
     }
 
     #[test]

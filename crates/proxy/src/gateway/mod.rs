@@ -95,9 +95,9 @@ async fn forward(mut client: TcpStream, endpoints: Rc<Endpoints>) {
 
 /// Returns the discovered SRV records, or else the configured endpoints.
 async fn records(settings: &Settings) -> Result<Vec<SrvRecord>, StartError> {
-    let found = settings.discovery.find().await?;
-    if !found.is_empty() {
-        return Ok(found.into_iter().map(|found| found.record).collect());
+    let discovered = settings.discovery.find().await?;
+    if !discovered.is_empty() {
+        return Ok(discovered.into_iter().map(|entry| entry.record).collect());
     }
     settings.endpoints.iter().map(|endpoint| parse_endpoint(endpoint)).collect()
 }
@@ -123,16 +123,18 @@ fn check_loop(records: &[SrvRecord], listen_addr: &str) -> Result<(), StartError
     let Some((host, port)) = split_host_port(listen_addr) else {
         return refuse(format!("failed to validate listen address: {listen_addr}"));
     };
-    let Some(own) = resolve(host) else {
+    let Some(listen_ips) = resolve(host) else {
         return refuse(format!("failed to resolve listen host: {host}"));
     };
     for SrvRecord { host, port: other, .. } in records {
         let Some(addresses) = resolve(host) else {
             return refuse(format!("failed to resolve endpoint host: {host}"));
         };
-        let leads_here = |address: &&IpAddr| own.iter().any(|own| leads_to(**address, *own));
+        let is_own_address = |address: &&IpAddr| {
+            listen_ips.iter().any(|listen_ip| reaches_listener(**address, *listen_ip))
+        };
         if other.to_string() == port
-            && let Some(address) = addresses.iter().find(leads_here)
+            && let Some(address) = addresses.iter().find(is_own_address)
         {
             let mut text = format!("SRV or endpoint ({host}:{other}->{address}:{other}) ");
             let _ = write!(text, "should not resolve to the gateway listen addr ({listen_addr})");
@@ -142,10 +144,10 @@ fn check_loop(records: &[SrvRecord], listen_addr: &str) -> Result<(), StartError
     Ok(())
 }
 
-/// Whether a connection to this address reaches a socket that listens at `own`.
-fn leads_to(address: IpAddr, own: IpAddr) -> bool {
-    let is_wildcard = own.is_unspecified() && (own.is_ipv6() || address.is_ipv4());
-    address == own || (is_wildcard && is_local_address(address))
+/// Whether a connection to this address reaches a socket that listens at `listen_ip`.
+fn reaches_listener(address: IpAddr, listen_ip: IpAddr) -> bool {
+    let is_wildcard = listen_ip.is_unspecified() && (listen_ip.is_ipv6() || address.is_ipv4());
+    address == listen_ip || (is_wildcard && is_local_address(address))
 }
 
 /// Whether `address` belongs to this machine.
@@ -153,25 +155,25 @@ fn is_local_address(address: IpAddr) -> bool {
     // Connecting a UDP socket selects a source address without sending anything. If the destination is local, the
     // source address equals the destination address.
     let source_address = |address: IpAddr| {
-        let any: IpAddr = if address.is_ipv4() {
+        let unspecified: IpAddr = if address.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        let socket = UdpSocket::bind((any, 0))?;
+        let socket = UdpSocket::bind((unspecified, 0))?;
         socket.connect((address, 1))?;
         socket.local_addr()
     };
     address.is_unspecified()
         || address.is_loopback()
-        || source_address(address).is_ok_and(|own| own.ip() == address)
+        || source_address(address).is_ok_and(|source| source.ip() == address)
 }
 
 /// Resolves a host. Returns None if it has no addresses.
 fn resolve(host: &str) -> Option<Vec<IpAddr>> {
     // The system resolves an empty host to this machine, but Go rejects it.
-    let found = (!host.is_empty()).then(|| (host, 0).to_socket_addrs().ok())??;
-    let addresses: Vec<_> = found.map(|address| address.ip()).collect();
+    let resolved = (!host.is_empty()).then(|| (host, 0).to_socket_addrs().ok())??;
+    let addresses: Vec<_> = resolved.map(|address| address.ip()).collect();
     (!addresses.is_empty()).then_some(addresses)
 }
 
@@ -183,8 +185,8 @@ fn split_host_port(address: &str) -> Option<(&str, &str)> {
         None if host.contains(':') => return None,
         None => host,
     };
-    let stray = host.contains(['[', ']']) || port.contains(['[', ']']);
-    (!stray).then_some((host, port))
+    let has_stray_bracket = host.contains(['[', ']']) || port.contains(['[', ']']);
+    (!has_stray_bracket).then_some((host, port))
 }
 
 #[cfg(test)]
@@ -210,17 +212,21 @@ mod tests {
 
     #[test]
     fn a_gateway_on_all_addresses_does_not_lead_to_itself() {
-        let is_refused = |endpoint, own| check_loop(&[parse_endpoint(endpoint).ok()?], own).err();
-        for (endpoint, own) in [
+        let is_refused = |endpoint, listen_addr| {
+            check_loop(&[parse_endpoint(endpoint).ok()?], listen_addr).err()
+        };
+        for (endpoint, listen_addr) in [
             ("127.0.0.1:7", "127.0.0.1:7"),
             ("127.0.0.1:7", "0.0.0.0:7"),
             ("127.0.0.1:7", "[::]:7"),
             ("[::1]:7", "[::]:7"),
         ] {
-            assert!(is_refused(endpoint, own).is_some(), "{endpoint} from {own}");
+            assert!(is_refused(endpoint, listen_addr).is_some(), "{endpoint} from {listen_addr}");
         }
-        for (endpoint, own) in [("127.0.0.1:8", "0.0.0.0:7"), ("127.0.0.2:7", "127.0.0.1:7")] {
-            assert!(is_refused(endpoint, own).is_none(), "{endpoint} from {own}");
+        for (endpoint, listen_addr) in
+            [("127.0.0.1:8", "0.0.0.0:7"), ("127.0.0.2:7", "127.0.0.1:7")]
+        {
+            assert!(is_refused(endpoint, listen_addr).is_none(), "{endpoint} from {listen_addr}");
         }
     }
 }

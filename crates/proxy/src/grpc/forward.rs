@@ -136,7 +136,9 @@ mod tests {
         for size in 1..=data.len() {
             let mut boundaries =
                 MessageBoundaries { limit: 2, position: MessagePosition::default() };
-            let counts = data.chunks(size).map(|part| boundaries.advance(part).expect("short"));
+            let counts = data
+                .chunks(size)
+                .map(|part| boundaries.advance(part).expect("the message is within the limit"));
             assert_eq!(counts.sum::<u64>(), 3, "parts of {size}");
             assert!(boundaries.advance(b"\0\0\0\0\x03").is_err());
         }

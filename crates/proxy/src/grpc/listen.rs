@@ -161,7 +161,7 @@ async fn handshake_and_serve(
     match tls_acceptor {
         None => serve_connection(shared, stream, remote).await,
         Some(tls_acceptor) => match tls_acceptor.accept(stream, Some(remote)).await {
-            Some(known) => Box::pin(serve_connection(shared, known.stream, remote)).await,
+            Some(client) => Box::pin(serve_connection(shared, client.stream, remote)).await,
             None => Ok(()),
         },
     }

@@ -17,7 +17,7 @@ impl ProxyId {
     /// The system's random number generator fails.
     pub(super) fn new() -> Result<Self, getrandom::Error> {
         let id = format!("{:016x}", getrandom::u64()?);
-        Ok(Self(HeaderValue::try_from(id).expect("hexadecimal digits")))
+        Ok(Self(HeaderValue::try_from(id).expect("hexadecimal digits are a valid header value")))
     }
 
     /// Adds the id to the headers of a request before it is forwarded.
@@ -70,13 +70,13 @@ mod tests {
 
     #[test]
     fn a_request_that_comes_back_is_refused() {
-        let [one, two] = [(); 2].map(|()| ProxyId::new().expect("an id"));
+        let [first, second] = [(); 2].map(|()| ProxyId::new().expect("an id"));
         let mut headers = HeaderMap::new();
-        assert!(one.mark(&mut headers).is_ok() && two.mark(&mut headers).is_ok());
-        assert_eq!(one.mark(&mut headers).expect_err("a loop").message(), LOOP_MESSAGE);
+        assert!(first.mark(&mut headers).is_ok() && second.mark(&mut headers).is_ok());
+        assert_eq!(first.mark(&mut headers).expect_err("a loop").message(), LOOP_MESSAGE);
         // The ids are preserved when they are copied to the headers of a shared stream.
         let mut shared = HeaderMap::new();
         add_visited(&visited(&headers), &mut shared);
-        assert!(one.mark(&mut shared).is_err() && two.mark(&mut shared).is_err());
+        assert!(first.mark(&mut shared).is_err() && second.mark(&mut shared).is_err());
     }
 }

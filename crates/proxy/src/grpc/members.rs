@@ -175,8 +175,8 @@ async fn register_once(proxy: &Proxy, resolver: &Resolver) -> Result<(), Status>
     proxy.unary(Method::Put, &headers, &put.encode_to_vec().into()).await?;
     tracing::info!(addr = url, "lease-ttl" = resolver.ttl, "registered session with lease");
     loop {
-        let third = lease.ttl.unsigned_abs().max(1) * 1000 / 3;
-        sleep(Duration::from_millis(third)).await;
+        let renew_interval_ms = lease.ttl.unsigned_abs().max(1) * 1000 / 3;
+        sleep(Duration::from_millis(renew_interval_ms)).await;
         let renewed = proxy.renewals.renew(lease.id, &StreamKey::default()).await?;
         if decode::<LeaseKeepAliveResponse>(&renewed)?.ttl <= 0 {
             return Ok(());

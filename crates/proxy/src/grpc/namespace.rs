@@ -210,10 +210,10 @@ impl Namespace {
     }
 
     fn prefix_key(&self, key: &mut Bytes) {
-        let mut whole = BytesMut::with_capacity(self.prefix.len() + key.len());
-        whole.extend_from_slice(&self.prefix);
-        whole.extend_from_slice(key);
-        *key = whole.freeze();
+        let mut prefixed = BytesMut::with_capacity(self.prefix.len() + key.len());
+        prefixed.extend_from_slice(&self.prefix);
+        prefixed.extend_from_slice(key);
+        *key = prefixed.freeze();
     }
 
     /// Adds the prefix to a key range. A range end of one zero byte means all keys from `key` on, so it becomes the end
@@ -237,19 +237,19 @@ impl Namespace {
         pairs.into_iter().for_each(|pair| self.strip(&mut pair.key));
     }
 
-    fn strip_txn(&self, answer: &mut TxnResponse) {
-        for ResponseOp { response } in &mut answer.responses {
+    fn strip_txn(&self, txn: &mut TxnResponse) {
+        for ResponseOp { response } in &mut txn.responses {
             match response {
-                Some(response_op::Response::ResponseRange(answer)) => {
-                    self.strip_all(&mut answer.kvs);
+                Some(response_op::Response::ResponseRange(range)) => {
+                    self.strip_all(&mut range.kvs);
                 }
-                Some(response_op::Response::ResponsePut(answer)) => {
-                    self.strip_all(&mut answer.prev_kv);
+                Some(response_op::Response::ResponsePut(put)) => {
+                    self.strip_all(&mut put.prev_kv);
                 }
-                Some(response_op::Response::ResponseDeleteRange(answer)) => {
-                    self.strip_all(&mut answer.prev_kvs);
+                Some(response_op::Response::ResponseDeleteRange(delete)) => {
+                    self.strip_all(&mut delete.prev_kvs);
                 }
-                Some(response_op::Response::ResponseTxn(answer)) => self.strip_txn(answer),
+                Some(response_op::Response::ResponseTxn(txn)) => self.strip_txn(txn),
                 None => {}
             }
         }

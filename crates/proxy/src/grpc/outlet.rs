@@ -40,10 +40,10 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub(super) struct Backlog(Arc<AtomicUsize>);
 
 impl Backlog {
-    /// The limit for one client: `usual`, or one chunk while the total backlog is too large.
-    fn limit(&self, usual: usize) -> usize {
+    /// The limit for one client: `normal_limit`, or one chunk while the total backlog is too large.
+    fn limit(&self, normal_limit: usize) -> usize {
         let is_large = self.0.load(Ordering::Relaxed) > TOTAL_BYTES_MAX;
-        if is_large { CHUNK_BYTES } else { usual }
+        if is_large { CHUNK_BYTES } else { normal_limit }
     }
 }
 
@@ -60,7 +60,7 @@ struct Queue {
     /// Small messages that follow `chunks`.
     small: BytesMut,
     bytes: usize,
-    all: Backlog,
+    backlog: Backlog,
     /// Whether each chunk must contain whole messages, because it will be compressed.
     whole_messages: bool,
     end: Option<Status>,
@@ -77,13 +77,13 @@ impl ResponseSender {
     pub(super) fn new(
         whole_messages: bool,
         count: CallGuard,
-        all: &Backlog,
+        backlog: &Backlog,
     ) -> (Self, ResponseReceiver) {
         let queue = Arc::new(Mutex::new(Queue {
             chunks: VecDeque::new(),
             small: BytesMut::new(),
             bytes: 0,
-            all: all.clone(),
+            backlog: backlog.clone(),
             whole_messages,
             end: None,
             count,
@@ -99,7 +99,7 @@ impl ResponseSender {
     /// queued.
     pub(super) fn try_push(&self, first: &[u8], rest: &Bytes) -> bool {
         let mut queue = self.0.lock();
-        let has_capacity = queue.bytes <= queue.all.limit(SHARED_BYTES_MAX);
+        let has_capacity = queue.bytes <= queue.backlog.limit(SHARED_BYTES_MAX);
         if has_capacity {
             queue.push(first, rest);
         }
@@ -162,7 +162,7 @@ impl Queue {
         }
         let length = first.len() + rest.len();
         self.small.put_u8(0);
-        self.small.put_u32(u32::try_from(length).expect("messages have limits below 4 GiB"));
+        self.small.put_u32(u32::try_from(length).expect("message size limits are below 4 GiB"));
         self.small.put_slice(first);
         if rest.len() <= COPIED_BYTES_MAX || self.whole_messages {
             self.small.put_slice(rest);
@@ -171,7 +171,7 @@ impl Queue {
             self.chunks.extend([before, rest.clone()]);
         }
         self.bytes += PREFIX_LEN + length;
-        self.all.0.fetch_add(PREFIX_LEN + length, Ordering::Relaxed);
+        self.backlog.0.fetch_add(PREFIX_LEN + length, Ordering::Relaxed);
         self.count.sent(&[first, rest]);
         self.wake_client();
     }
@@ -206,12 +206,12 @@ impl Queue {
     }
 
     fn is_full(&self) -> bool {
-        self.bytes > self.all.limit(FULL_BYTES)
+        self.bytes > self.backlog.limit(FULL_BYTES)
     }
 
     fn release(&mut self, bytes: usize) {
         self.bytes -= bytes;
-        self.all.0.fetch_sub(bytes, Ordering::Relaxed);
+        self.backlog.0.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
@@ -254,14 +254,18 @@ mod tests {
 
     #[test]
     fn a_client_has_less_capacity_while_much_waits_for_all() {
-        let all = Backlog::default();
+        let backlog = Backlog::default();
         let count = CallGuard::start(&Arc::default(), Method::Watch, None);
-        let (outlet, response) = ResponseSender::new(false, count, &all);
+        let (outlet, response) = ResponseSender::new(false, count, &backlog);
         let message = Bytes::from(vec![0; CHUNK_BYTES]);
         assert!(outlet.try_push(&[], &message) && !outlet.is_full());
-        all.0.fetch_add(TOTAL_BYTES_MAX, Ordering::Relaxed);
+        backlog.0.fetch_add(TOTAL_BYTES_MAX, Ordering::Relaxed);
         assert!(!outlet.try_push(&[], &message) && outlet.is_full());
         drop(response);
-        assert_eq!(all.0.load(Ordering::Relaxed), TOTAL_BYTES_MAX, "nothing waits for this client");
+        assert_eq!(
+            backlog.0.load(Ordering::Relaxed),
+            TOTAL_BYTES_MAX,
+            "nothing is queued for this client"
+        );
     }
 }

@@ -126,7 +126,7 @@ async fn self_check(proxy: &Proxy) -> Result<(), String> {
 async fn fetch_server_metrics(proxy: &Proxy, headers: HeaderMap) -> Result<Bytes, String> {
     let address = proxy.upstream.next_endpoint().unwrap_or_default();
     let endpoint = Endpoint::parse(&address, proxy.upstream.dial().secure);
-    let getting = async {
+    let fetch = async {
         if endpoint.secure {
             return proxy.upstream.get("/metrics", headers, METRICS_BYTES_MAX).await;
         }
@@ -145,5 +145,5 @@ async fn fetch_server_metrics(proxy: &Proxy, headers: HeaderMap) -> Result<Bytes
         let body = Limited::new(response.into_body(), METRICS_BYTES_MAX).collect().await;
         Ok(body.map_err(|error| error.to_string())?.to_bytes())
     };
-    timeout(METRICS_TIMEOUT, getting).await.map_err(|_| "it takes too long".to_owned())?
+    timeout(METRICS_TIMEOUT, fetch).await.map_err(|_| "it takes too long".to_owned())?
 }

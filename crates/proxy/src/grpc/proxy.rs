@@ -110,7 +110,7 @@ impl Proxy {
             }
             RevisionOrdering::check_attempts(attempts, self.upstream.endpoints().len())?;
         }
-        unreachable!("the loop ends by a return")
+        unreachable!("the loop only exits by returning")
     }
 }
 

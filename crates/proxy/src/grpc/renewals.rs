@@ -80,16 +80,16 @@ impl Renewals {
         Self { upstream: Rc::clone(upstream), streams: Rc::default() }
     }
 
-    fn stream(&self, lease: i64, rights: &StreamKey) -> Rc<RenewalStream> {
+    fn stream(&self, lease: i64, stream_key: &StreamKey) -> Rc<RenewalStream> {
         let mut streams = self.streams.borrow_mut();
-        let key = (rights.clone(), lease.rem_euclid(STREAMS));
+        let key = (stream_key.clone(), lease.rem_euclid(STREAMS));
         let stream = streams.entry(key.clone()).or_insert_with(|| {
             let (requests, request_rx) = mpsc::unbounded_channel();
             let stream = Rc::new(RenewalStream { waiting: RefCell::default(), requests });
             let upstream = Rc::clone(&self.upstream);
             let streams = Rc::clone(&self.streams);
             let renewing = Rc::clone(&stream);
-            let headers = rights.headers();
+            let headers = stream_key.headers();
             tokio::task::spawn_local(async move {
                 renewing.run(upstream, request_rx, headers).await;
                 streams.borrow_mut().remove(&key);
@@ -103,8 +103,8 @@ impl Renewals {
     ///
     /// # Errors
     /// The server ended the stream.
-    pub(super) async fn renew(&self, id: i64, rights: &StreamKey) -> RenewalResult {
-        let stream = self.stream(id, rights);
+    pub(super) async fn renew(&self, id: i64, stream_key: &StreamKey) -> RenewalResult {
+        let stream = self.stream(id, stream_key);
         let (sender, response) = oneshot::channel();
         let is_new = {
             let mut waiting = stream.waiting.borrow_mut();
@@ -113,9 +113,9 @@ impl Renewals {
             clients.len() == 1
         };
         if is_new {
-            stream.requests.send(id).expect("a stream is in the table as long as it works");
+            stream.requests.send(id).expect("a registered stream's task is running");
         }
-        response.await.expect("the stream answers all who wait")
+        response.await.expect("the stream responds to every waiter")
     }
 }
 
@@ -129,15 +129,15 @@ impl RenewalStream {
         while let Ok(Some(first)) = timeout(IDLE_TIMEOUT, request_rx.recv()).await {
             let mut stream = upstream.open(PATH, &headers).await;
             self.send(&mut stream, first);
-            let ended = self.serve(&upstream, &mut stream, &mut request_rx).await;
+            let result = self.serve(&upstream, &mut stream, &mut request_rx).await;
             // Renewals whose responses were lost with the connection are sent again. Renewing twice is harmless.
             while request_rx.try_recv().is_ok() {}
-            match ended {
+            match result {
                 StreamEnd::Status(status) => self.fail(&status),
                 StreamEnd::Disconnected => {
                     self.reset_waiters();
                     for id in self.waiting.borrow().keys() {
-                        self.requests.send(*id).expect("this function has the receiver");
+                        self.requests.send(*id).expect("this function holds the receiver");
                     }
                 }
             }
@@ -204,7 +204,7 @@ impl RenewalStream {
         if clients.is_empty() {
             waiting.remove(&response.id);
         } else {
-            self.requests.send(response.id).expect("the caller has the receiver");
+            self.requests.send(response.id).expect("the caller holds the receiver");
         }
     }
 
@@ -225,12 +225,12 @@ pub(super) fn serve(
     count: CallGuard,
 ) -> Response<Body> {
     let (outlet, response) = ResponseSender::new(encoding == Encoding::Gzip, count, backlog);
-    let rights = StreamKey::from_headers(&headers);
+    let stream_key = StreamKey::from_headers(&headers);
     let renewals = Rc::clone(renewals);
     tokio::task::spawn_local(async move {
         tokio::select! {
             () = outlet.closed() => {}
-            () = read(&renewals, reader, &outlet, rights) => {}
+            () = read(&renewals, reader, &outlet, stream_key) => {}
         }
     });
     grpc::stream(response, encoding, None)
@@ -239,17 +239,17 @@ pub(super) fn serve(
 /// Starts a renewal for each request. After the client half-closes, the stream ends once the last response is sent. If
 /// the client disconnects, nothing more is renewed for it.
 async fn read(
-    leases: &Rc<Renewals>,
+    renewals: &Rc<Renewals>,
     mut reader: RequestReader,
     outlet: &ResponseSender,
-    rights: StreamKey,
+    stream_key: StreamKey,
 ) {
-    let rights = Rc::new(rights);
-    let mut renewals = JoinSet::new();
+    let stream_key = Rc::new(stream_key);
+    let mut tasks = JoinSet::new();
     let end = loop {
-        while renewals.try_join_next().is_some() {}
-        if renewals.len() == IN_FLIGHT_MAX {
-            renewals.join_next().await;
+        while tasks.try_join_next().is_some() {}
+        if tasks.len() == IN_FLIGHT_MAX {
+            tasks.join_next().await;
         }
         let message = match reader.next().await {
             Ok(Some(message)) => message,
@@ -261,16 +261,16 @@ async fn read(
             Ok(request) => request.id,
             Err(status) => break status,
         };
-        let leases = Rc::clone(leases);
+        let renewals = Rc::clone(renewals);
         let outlet = outlet.clone();
-        let rights = Rc::clone(&rights);
-        renewals.spawn_local(async move {
-            match leases.renew(id, &rights).await {
+        let stream_key = Rc::clone(&stream_key);
+        tasks.spawn_local(async move {
+            match renewals.renew(id, &stream_key).await {
                 Ok(response) => outlet.push(&[], &response),
                 Err(status) => outlet.end(status),
             }
         });
     };
-    while renewals.join_next().await.is_some() {}
+    while tasks.join_next().await.is_some() {}
     outlet.end(end);
 }

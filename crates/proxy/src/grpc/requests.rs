@@ -31,7 +31,7 @@ impl RequestReader {
         let reservation = &mut self.reservation;
         let message = self
             .reader
-            .next_with_capacity(|_, arrival| Poll::Ready(reservation.grow_to(arrival.received)))
+            .next_with_capacity(|_, progress| Poll::Ready(reservation.grow_to(progress.received)))
             .await;
         self.reservation = Reservation(0);
         message
@@ -48,9 +48,12 @@ struct Reservation(usize);
 
 impl Reservation {
     fn grow_to(&mut self, received: usize) -> Result<(), Status> {
-        let more = received.saturating_sub(EXEMPT_BYTES + self.0);
-        self.0 += more;
-        if more > 0 && PARTIAL_BYTES.fetch_add(more, Ordering::Relaxed) + more > PARTIAL_BYTES_MAX {
+        let additional = received.saturating_sub(EXEMPT_BYTES + self.0);
+        self.0 += additional;
+        if additional > 0
+            && PARTIAL_BYTES.fetch_add(additional, Ordering::Relaxed) + additional
+                > PARTIAL_BYTES_MAX
+        {
             return Err(Status::resource_exhausted("etcdserver: too many requests"));
         }
         Ok(())

@@ -47,7 +47,7 @@ impl Proxy {
             limit,
         ));
         if method.kind() == MethodKind::BidiStream {
-            let count = count.take().expect("the call has just begun");
+            let count = count.take().expect("the call guard has not been taken yet");
             return Ok(match method {
                 Method::Watch => {
                     watch::serve(&self.hub, &self.backlog, headers, reader, encoding, count)
@@ -115,7 +115,7 @@ impl Proxy {
         if let Some(status) = received.trailers_only_status() {
             return Err(status);
         }
-        let count = count.take().expect("the call has just begun");
+        let count = count.take().expect("the call guard has not been taken yet");
         let limit = self.settings.max_recv_bytes;
         Ok(if is_edited || self.settings.log_messages {
             let namespace = is_edited.then(|| Arc::clone(&self.namespace));

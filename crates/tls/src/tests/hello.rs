@@ -10,7 +10,7 @@ use crate::Hello;
 fn a_handshake_goes_on_when_rustls_has_not_seen_the_name_of_the_server() {
     let certificates = CertificateDirectory::new();
     let server = certificates.server();
-    let alice = certificates.client_ca.signs(params("alice"));
+    let alice = certificates.client_ca.issue(params("alice"));
     for version in [&TLS12, &TLS13] {
         let mut roots = RootCertStore::empty();
         roots.add(certificates.server_ca.der.clone()).unwrap();
@@ -32,7 +32,7 @@ fn a_handshake_goes_on_when_rustls_has_not_seen_the_name_of_the_server() {
         assert_eq!(accepted.client_hello().server_name(), None);
         let config = server.config_for(&hello).unwrap();
         let connection = hello.while_hashed(|| accepted.into_connection(config)).ok().unwrap();
-        let connection = talk(client, connection).unwrap();
+        let connection = drive_handshake(client, connection).unwrap();
         assert!(connection.peer_certificates().is_some());
     }
 }

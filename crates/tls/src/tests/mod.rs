@@ -45,19 +45,19 @@ fn authority(name: &str) -> CertificateParams {
 
 fn root(params: CertificateParams) -> Issued {
     let key = KeyPair::generate().unwrap();
-    let made = params.self_signed(&key).unwrap();
-    Issued { der: made.der().clone(), pem: made.pem(), params, key }
+    let certificate = params.self_signed(&key).unwrap();
+    Issued { der: certificate.der().clone(), pem: certificate.pem(), params, key }
 }
 
 impl Issued {
-    fn signs(&self, params: CertificateParams) -> Self {
+    fn issue(&self, params: CertificateParams) -> Self {
         let key = KeyPair::generate().unwrap();
         let issuer = Issuer::from_params(&self.params, &self.key);
-        let made = params.signed_by(&key, &issuer).unwrap();
-        Self { der: made.der().clone(), pem: made.pem(), params, key }
+        let certificate = params.signed_by(&key, &issuer).unwrap();
+        Self { der: certificate.der().clone(), pem: certificate.pem(), params, key }
     }
 
-    fn revokes(&self, serials: &[u64]) -> Vec<u8> {
+    fn revoke(&self, serials: &[u64]) -> Vec<u8> {
         let mut params = self.params.clone();
         params.key_usages = vec![KeyUsagePurpose::CrlSign, KeyUsagePurpose::KeyCertSign];
         revocation_list(&Issuer::from_params(&params, &self.key), serials)
@@ -103,7 +103,7 @@ impl CertificateDirectory {
             server_ca: root(authority("server ca")),
             client_ca: root(authority("ca")),
         };
-        certificates.serve(&certificates.server_ca.signs(params("server")));
+        certificates.serve(&certificates.server_ca.issue(params("server")));
         certificates.write("ca.pem", &certificates.client_ca.pem);
         certificates
     }
@@ -116,9 +116,9 @@ impl CertificateDirectory {
         std::fs::write(self.path(name), content).unwrap();
     }
 
-    fn serve(&self, made: &Issued) {
-        self.write("cert.pem", &made.pem);
-        self.write("key.pem", made.key.serialize_pem());
+    fn serve(&self, issued: &Issued) {
+        self.write("cert.pem", &issued.pem);
+        self.write("key.pem", issued.key.serialize_pem());
     }
 
     fn info(&self) -> TlsInfo {
@@ -140,13 +140,13 @@ impl CertificateDirectory {
         connect(server, &self.server_ca.der, chain)
     }
 
-    fn takes(&self, server: &Server, chain: &[&Issued]) -> bool {
+    fn accepts(&self, server: &Server, chain: &[&Issued]) -> bool {
         self.connect(server, chain).is_ok()
     }
 
     /// Whether the server accepts a client certificate with these parameters, signed by the client CA.
-    fn takes_leaf(&self, params: CertificateParams) -> bool {
-        self.takes(&self.server(), &[&self.client_ca.signs(params)])
+    fn accepts_leaf(&self, params: CertificateParams) -> bool {
+        self.accepts(&self.server(), &[&self.client_ca.issue(params)])
     }
 }
 
@@ -164,25 +164,25 @@ fn connect(
     let config = match chain {
         [] => builder.with_no_client_auth(),
         [leaf, ..] => {
-            let ders = chain.iter().map(|made| made.der.clone()).collect();
+            let ders = chain.iter().map(|issued| issued.der.clone()).collect();
             builder.with_client_auth_cert(ders, leaf.secret()).unwrap()
         }
     };
-    shake_hands(Arc::new(config), server)
+    handshake(Arc::new(config), server)
 }
 
 /// Performs a handshake. Returns the server side of the connection, or the failure message.
-fn shake_hands(config: Arc<ClientConfig>, server: &Server) -> Result<ServerConnection, String> {
+fn handshake(config: Arc<ClientConfig>, server: &Server) -> Result<ServerConnection, String> {
     let name = ServerName::try_from("localhost").unwrap();
     let groups: Vec<_> =
         config.crypto_provider().kx_groups.iter().map(|group| group.name()).collect();
     let client = ClientConnection::new(config, name).unwrap();
     let config = server.handshake_config(&groups, None, std::time::Instant::now()).unwrap();
-    talk(client, ServerConnection::new(config).unwrap())
+    drive_handshake(client, ServerConnection::new(config).unwrap())
 }
 
 /// Drives a handshake to completion.
-fn talk(
+fn drive_handshake(
     mut client: ClientConnection,
     mut server: ServerConnection,
 ) -> Result<ServerConnection, String> {
@@ -201,7 +201,7 @@ fn talk(
     }
 }
 
-fn with(name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertificateParams {
+fn params_with(name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertificateParams {
     let mut params = params(name);
     change(&mut params);
     params
@@ -211,12 +211,12 @@ fn with(name: &str, change: impl FnOnce(&mut CertificateParams)) -> CertificateP
 fn a_client_shows_a_certificate_of_the_ca_or_is_refused() {
     let certificates = CertificateDirectory::new();
     let server = certificates.server();
-    let known = certificates.client_ca.signs(params("alice"));
-    let connection = certificates.connect(&server, &[&known]).unwrap();
+    let alice = certificates.client_ca.issue(params("alice"));
+    let connection = certificates.connect(&server, &[&alice]).unwrap();
     let leaf = &connection.peer_certificates().unwrap()[0];
     assert_eq!(crate::Identity::from_der(leaf).unwrap().common_name, "alice");
     assert!(certificates.connect(&server, &[]).is_err());
-    assert!(!certificates.takes(&server, &[&root(authority("ca")).signs(params("mallory"))]));
+    assert!(!certificates.accepts(&server, &[&root(authority("ca")).issue(params("mallory"))]));
 }
 
 #[test]
@@ -231,77 +231,78 @@ fn without_a_ca_nobody_is_asked() {
 fn certificates_asked_for_without_a_ca_are_all_refused() {
     let certificates = CertificateDirectory::new();
     let info = TlsInfo { trusted_ca_file: None, ..certificates.info() };
-    let known = certificates.client_ca.signs(params("alice"));
-    assert!(!certificates.takes(&Server::new(info).unwrap(), &[&known]));
+    let alice = certificates.client_ca.issue(params("alice"));
+    assert!(!certificates.accepts(&Server::new(info).unwrap(), &[&alice]));
 }
 
 #[test]
 fn an_extended_key_usage_must_be_for_clients_or_for_anything() {
     let certificates = CertificateDirectory::new();
-    let takes = |usages: &[Eku]| {
-        certificates.takes_leaf(with("a", |params| params.extended_key_usages = usages.to_vec()))
+    let accepts = |usages: &[Eku]| {
+        certificates
+            .accepts_leaf(params_with("a", |params| params.extended_key_usages = usages.to_vec()))
     };
-    assert!(takes(&[]));
-    assert!(takes(&[Eku::ClientAuth]));
-    assert!(takes(&[Eku::ServerAuth, Eku::ClientAuth]));
-    assert!(takes(&[Eku::Any]));
-    assert!(!takes(&[Eku::ServerAuth]));
-    assert!(!takes(&[Eku::CodeSigning]));
+    assert!(accepts(&[]));
+    assert!(accepts(&[Eku::ClientAuth]));
+    assert!(accepts(&[Eku::ServerAuth, Eku::ClientAuth]));
+    assert!(accepts(&[Eku::Any]));
+    assert!(!accepts(&[Eku::ServerAuth]));
+    assert!(!accepts(&[Eku::CodeSigning]));
 }
 
 #[test]
 fn a_certificate_counts_within_its_time_only() {
     let certificates = CertificateDirectory::new();
     let now = OffsetDateTime::now_utc();
-    let takes = |from, to| {
-        certificates.takes_leaf(with("a", |params| {
+    let accepts = |from, to| {
+        certificates.accepts_leaf(params_with("a", |params| {
             params.not_before = now + from;
             params.not_after = now + to;
         }))
     };
-    assert!(takes(Duration::days(-1), Duration::days(1)));
-    assert!(!takes(Duration::days(-2), Duration::days(-1)));
-    assert!(!takes(Duration::days(1), Duration::days(2)));
+    assert!(accepts(Duration::days(-1), Duration::days(1)));
+    assert!(!accepts(Duration::days(-2), Duration::days(-1)));
+    assert!(!accepts(Duration::days(1), Duration::days(2)));
 }
 
 #[test]
 fn an_intermediate_must_be_sent_and_be_allowed_to_sign() {
     let certificates = CertificateDirectory::new();
     let server = certificates.server();
-    let middle = certificates.client_ca.signs(authority("middle"));
-    let leaf = middle.signs(params("a"));
-    assert!(certificates.takes(&server, &[&leaf, &middle]));
-    assert!(!certificates.takes(&server, &[&leaf]));
+    let middle = certificates.client_ca.issue(authority("middle"));
+    let leaf = middle.issue(params("a"));
+    assert!(certificates.accepts(&server, &[&leaf, &middle]));
+    assert!(!certificates.accepts(&server, &[&leaf]));
     let mut no_signer = authority("middle");
     no_signer.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    let no_signer = certificates.client_ca.signs(no_signer);
-    assert!(!certificates.takes(&server, &[&no_signer.signs(params("a")), &no_signer]));
-    let no_authority = certificates.client_ca.signs(params("middle"));
-    assert!(!certificates.takes(&server, &[&no_authority.signs(params("a")), &no_authority]));
+    let no_signer = certificates.client_ca.issue(no_signer);
+    assert!(!certificates.accepts(&server, &[&no_signer.issue(params("a")), &no_signer]));
+    let no_authority = certificates.client_ca.issue(params("middle"));
+    assert!(!certificates.accepts(&server, &[&no_authority.issue(params("a")), &no_authority]));
     let mut for_servers = authority("middle");
     for_servers.extended_key_usages = vec![Eku::ServerAuth];
-    let for_servers = certificates.client_ca.signs(for_servers);
-    assert!(!certificates.takes(&server, &[&for_servers.signs(params("a")), &for_servers]));
+    let for_servers = certificates.client_ca.issue(for_servers);
+    assert!(!certificates.accepts(&server, &[&for_servers.issue(params("a")), &for_servers]));
 }
 
 #[test]
 fn a_root_counts_as_long_as_it_is_valid_and_may_sign() {
     let certificates = CertificateDirectory::new();
-    let takes_under = |change: fn(&mut CertificateParams)| {
+    let accepts_under = |change: fn(&mut CertificateParams)| {
         let mut params = authority("root");
         change(&mut params);
         let root = root(params);
         certificates.write("ca.pem", &root.pem);
-        certificates.takes(&certificates.server(), &[&root.signs(self::params("a"))])
+        certificates.accepts(&certificates.server(), &[&root.issue(self::params("a"))])
     };
-    assert!(takes_under(|_| {}));
-    assert!(!takes_under(|root| {
+    assert!(accepts_under(|_| {}));
+    assert!(!accepts_under(|root| {
         root.not_before = OffsetDateTime::now_utc() - Duration::days(2);
         root.not_after = OffsetDateTime::now_utc() - Duration::days(1);
     }));
-    assert!(!takes_under(|root| root.key_usages = vec![KeyUsagePurpose::DigitalSignature]));
-    assert!(!takes_under(|root| root.is_ca = IsCa::ExplicitNoCa));
-    assert!(!takes_under(|root| root.extended_key_usages = vec![Eku::ServerAuth]));
+    assert!(!accepts_under(|root| root.key_usages = vec![KeyUsagePurpose::DigitalSignature]));
+    assert!(!accepts_under(|root| root.is_ca = IsCa::ExplicitNoCa));
+    assert!(!accepts_under(|root| root.extended_key_usages = vec![Eku::ServerAuth]));
 }
 
 #[test]
@@ -320,38 +321,45 @@ fn a_root_says_how_many_issuers_may_stand_below_it() {
     for length in [0, 1] {
         let root = limited(length);
         let server = server(&[&root]);
-        let first = root.signs(authority("first"));
-        let second = first.signs(authority("second"));
-        assert!(certificates.takes(&server, &[&root.signs(params("a"))]), "{length}");
-        assert_eq!(certificates.takes(&server, &[&first.signs(params("a")), &first]), length >= 1);
+        let first = root.issue(authority("first"));
+        let second = first.issue(authority("second"));
+        assert!(certificates.accepts(&server, &[&root.issue(params("a"))]), "{length}");
+        assert_eq!(
+            certificates.accepts(&server, &[&first.issue(params("a")), &first]),
+            length >= 1
+        );
         assert!(
-            !certificates.takes(&server, &[&second.signs(params("a")), &second, &first]),
+            !certificates.accepts(&server, &[&second.issue(params("a")), &second, &first]),
             "{length}"
         );
     }
     // If several CA certificates share a name and key, it is enough that one of them permits the chain.
-    let narrow = limited(0);
+    let constrained = limited(0);
     let mut params = authority("root");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
-    let made = params.self_signed(&narrow.key).unwrap();
-    let pem = [narrow.pem.as_str(), &made.pem()].concat();
+    let certificate = params.self_signed(&constrained.key).unwrap();
+    let pem = [constrained.pem.as_str(), &certificate.pem()].concat();
     certificates.write("ca.pem", pem);
-    let first = narrow.signs(authority("first"));
-    assert!(certificates.takes(&certificates.server(), &[&first.signs(self::params("a")), &first]));
+    let first = constrained.issue(authority("first"));
+    assert!(
+        certificates.accepts(&certificates.server(), &[&first.issue(self::params("a")), &first])
+    );
 }
 
 #[test]
 fn a_certificate_in_the_ca_file_itself_is_trusted() {
     let certificates = CertificateDirectory::new();
-    let takes = |params: CertificateParams| {
-        let own = root(params);
-        certificates.write("ca.pem", &own.pem);
-        certificates.takes(&certificates.server(), &[&own])
+    let accepts = |params: CertificateParams| {
+        let self_signed = root(params);
+        certificates.write("ca.pem", &self_signed.pem);
+        certificates.accepts(&certificates.server(), &[&self_signed])
     };
-    assert!(takes(params("a")));
-    assert!(takes(authority("a")));
-    assert!(!takes(with("a", |params| params.extended_key_usages = vec![Eku::ServerAuth])));
-    assert!(!takes(with("a", |params| {
+    assert!(accepts(params("a")));
+    assert!(accepts(authority("a")));
+    assert!(
+        !accepts(params_with("a", |params| params.extended_key_usages = vec![Eku::ServerAuth]))
+    );
+    assert!(!accepts(params_with("a", |params| {
         params.not_before = OffsetDateTime::now_utc() - Duration::days(2);
         params.not_after = OffsetDateTime::now_utc() - Duration::days(1);
     })));
@@ -360,16 +368,20 @@ fn a_certificate_in_the_ca_file_itself_is_trusted() {
 #[test]
 fn only_allowed_names_come_in() {
     let certificates = CertificateDirectory::new();
-    let alice = certificates.client_ca.signs(params("alice"));
-    let bob = certificates.client_ca.signs(params("bob"));
+    let alice = certificates.client_ca.issue(params("alice"));
+    let bob = certificates.client_ca.issue(params("bob"));
     let info = TlsInfo { allowed_cn: vec!["carol".into(), "alice".into()], ..certificates.info() };
     let server = Server::new(info).unwrap();
-    assert!(certificates.takes(&server, &[&alice]));
+    assert!(certificates.accepts(&server, &[&alice]));
     let refused = certificates.connect(&server, &[&bob]).err().unwrap();
     assert!(refused.contains("client certificate authentication failed"), "{refused}");
-    for (host, taken) in [("localhost", true), ("alice", false)] {
+    for (host, is_accepted) in [("localhost", true), ("alice", false)] {
         let info = TlsInfo { allowed_hostname: vec![host.into()], ..certificates.info() };
-        assert_eq!(certificates.takes(&Server::new(info).unwrap(), &[&alice]), taken, "{host}");
+        assert_eq!(
+            certificates.accepts(&Server::new(info).unwrap(), &[&alice]),
+            is_accepted,
+            "{host}"
+        );
     }
 }
 
@@ -379,13 +391,13 @@ fn a_server_is_held_to_the_allowed_names_too() {
     let info = TlsInfo { trusted_ca_file: None, client_cert_auth: false, ..certificates.info() };
     let server = Server::new(info).unwrap();
     certificates.write("servers.pem", &certificates.server_ca.pem);
-    for (name, taken) in [("server", true), ("another", false)] {
+    for (name, is_accepted) in [("server", true), ("another", false)] {
         let trusted_ca_file = Some(certificates.path("servers.pem"));
         let allowed_cn = vec![name.to_owned()];
         let info = TlsInfo { trusted_ca_file, allowed_cn, ..TlsInfo::default() };
         let client = Client::new(&info, false).unwrap();
-        let connection = shake_hands(client.config().unwrap(), &server);
-        assert_eq!(connection.is_ok(), taken, "{name}: {:?}", connection.err());
+        let connection = handshake(client.config().unwrap(), &server);
+        assert_eq!(connection.is_ok(), is_accepted, "{name}: {:?}", connection.err());
     }
 }
 
@@ -399,7 +411,7 @@ fn members_agree_on_the_post_quantum_key_exchange_unless_tls_1_2_is_the_limit() 
         let trusted_ca_file = Some(directory.path("servers.pem"));
         let info = TlsInfo { trusted_ca_file, max_version, ..TlsInfo::default() };
         let client = Client::new(&info, false).unwrap();
-        let connection = shake_hands(client.config().unwrap(), &server).unwrap();
+        let connection = handshake(client.config().unwrap(), &server).unwrap();
         assert_eq!(connection.handshake_kind(), Some(rustls::HandshakeKind::Full));
         connection.negotiated_key_exchange_group().unwrap().name()
     };
@@ -412,44 +424,47 @@ fn a_revoked_serial_is_refused_as_soon_as_the_list_says_so() {
     let certificates = CertificateDirectory::new();
     let numbered = |serial: u64| {
         let number = SerialNumber::from(serial);
-        certificates.client_ca.signs(with("a", |params| params.serial_number = Some(number)))
+        certificates.client_ca.issue(params_with("a", |params| params.serial_number = Some(number)))
     };
     let first = numbered(0x81);
     let second = numbered(0x0102);
     let info = TlsInfo { crl_file: Some(certificates.path("crl")), ..certificates.info() };
     let server = Server::new(info).unwrap();
     assert!(
-        !certificates.takes(&server, &[&first]),
-        "a list that was never read refuses everybody"
+        !certificates.accepts(&server, &[&first]),
+        "all clients are rejected if the CRL was never loaded"
     );
-    certificates.write("crl", certificates.client_ca.revokes(&[0x81]));
+    certificates.write("crl", certificates.client_ca.revoke(&[0x81]));
     let refused = certificates.connect(&server, &[&first]).err().unwrap();
     assert!(refused.contains("transport: certificate serial 81 revoked"), "{refused}");
-    assert!(certificates.takes(&server, &[&second]));
+    assert!(certificates.accepts(&server, &[&second]));
     certificates.write("crl", "broken");
-    assert!(!certificates.takes(&server, &[&first]), "a broken list leaves the old one in force");
-    assert!(certificates.takes(&server, &[&second]));
-    certificates.write("crl", certificates.client_ca.revokes(&[0x0102]));
-    assert!(certificates.takes(&server, &[&first]));
-    assert!(!certificates.takes(&server, &[&second]));
+    assert!(
+        !certificates.accepts(&server, &[&first]),
+        "a corrupt CRL leaves the previous one in effect"
+    );
+    assert!(certificates.accepts(&server, &[&second]));
+    certificates.write("crl", certificates.client_ca.revoke(&[0x0102]));
+    assert!(certificates.accepts(&server, &[&first]));
+    assert!(!certificates.accepts(&server, &[&second]));
 }
 
 #[test]
 fn certificate_and_ca_are_picked_up_while_a_broken_file_is_not() {
     let certificates = CertificateDirectory::new();
     let server = certificates.server();
-    let client = certificates.client_ca.signs(params("a"));
+    let client = certificates.client_ca.issue(params("a"));
     let other = root(authority("other"));
-    certificates.serve(&other.signs(params("server")));
+    certificates.serve(&other.issue(params("server")));
     assert!(connect(&server, &other.der, &[&client]).is_ok());
     certificates.write("cert.pem", "broken");
     assert!(connect(&server, &other.der, &[&client]).is_ok());
     certificates.write("ca.pem", &other.pem);
     assert!(connect(&server, &other.der, &[&client]).is_err());
-    assert!(connect(&server, &other.der, &[&other.signs(params("a"))]).is_ok());
+    assert!(connect(&server, &other.der, &[&other.issue(params("a"))]).is_ok());
     certificates.write("key.pem", root(params("x")).key.serialize_pem());
     certificates.write("cert.pem", &other.pem);
-    assert!(connect(&server, &other.der, &[&other.signs(params("a"))]).is_ok());
+    assert!(connect(&server, &other.der, &[&other.issue(params("a"))]).is_ok());
 }
 
 #[test]
@@ -473,8 +488,8 @@ fn what_does_not_fit_together_is_told_in_the_words_of_etcd() {
         }),
         "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[\"a\"], hostnames=[\"b\"])"
     );
-    let strange = KeyPair::generate().unwrap();
-    certificates.write("key.pem", strange.serialize_pem());
+    let unrelated_key = KeyPair::generate().unwrap();
+    certificates.write("key.pem", unrelated_key.serialize_pem());
     let mismatch = refused(certificates.info());
     assert!(mismatch.contains("private key does not match public key"), "{mismatch}");
 }
@@ -484,42 +499,43 @@ fn no_error_tells_what_is_in_a_key() {
     let certificates = CertificateDirectory::new();
     let secret = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
     certificates.write("key.pem", secret);
-    let told = Server::new(certificates.info()).unwrap_err();
-    assert!(!format!("{told} {told:?}").contains("ecret"), "{told:?}");
+    let error = Server::new(certificates.info()).unwrap_err();
+    assert!(!format!("{error} {error:?}").contains("ecret"), "{error:?}");
 }
 
 #[test]
 fn a_generated_certificate_serves_and_is_used_again() {
     let directory = tempfile::tempdir().unwrap();
-    let place = directory.path().join("fixtures").join("client");
+    let cert_dir = directory.path().join("fixtures").join("client");
     let hosts = ["localhost".to_owned(), "127.0.0.1".to_owned(), String::new()];
-    let info = self_signed(&place, &hosts, 1).unwrap();
+    let info = self_signed(&cert_dir, &hosts, 1).unwrap();
     let server = Server::new(info.clone()).unwrap();
-    let read = |name: &str| std::fs::read(place.join(name)).unwrap();
-    let made = crate::files::load_certificates(&place.join("cert.pem")).unwrap().remove(0);
-    let identity = crate::Identity::from_der(&made).unwrap();
+    let read = |name: &str| std::fs::read(cert_dir.join(name)).unwrap();
+    let certificate =
+        crate::files::load_certificates(&cert_dir.join("cert.pem")).unwrap().remove(0);
+    let identity = crate::Identity::from_der(&certificate).unwrap();
     assert_eq!(identity.dns_names, ["localhost"]);
     assert!(identity.matches_host("127.0.0.1"));
     assert!(server.config().alpn_protocols.contains(&b"h2".to_vec()));
-    assert_eq!(mode(&place.join("key.pem")), 0o600);
+    assert_eq!(mode(&cert_dir.join("key.pem")), 0o600);
     let before = (read("cert.pem"), read("key.pem"));
-    assert_eq!(self_signed(&place, &hosts, 1).unwrap(), info);
+    assert_eq!(self_signed(&cert_dir, &hosts, 1).unwrap(), info);
     assert_eq!((read("cert.pem"), read("key.pem")), before);
-    assert!(self_signed(&place, &hosts, 0).is_err());
+    assert!(self_signed(&cert_dir, &hosts, 0).is_err());
 }
 
 #[test]
 fn an_expired_generated_certificate_is_made_again() {
     let directory = tempfile::tempdir().unwrap();
-    let old = root(with("old", |params| {
+    let old = root(params_with("old", |params| {
         params.not_before = OffsetDateTime::now_utc() - Duration::days(9);
         params.not_after = OffsetDateTime::now_utc() - Duration::days(1);
     }));
     std::fs::write(directory.path().join("cert.pem"), &old.pem).unwrap();
     std::fs::write(directory.path().join("key.pem"), old.key.serialize_pem()).unwrap();
     let info = self_signed(directory.path(), &["localhost".to_owned()], 1).unwrap();
-    let made = crate::files::load_certificates(&info.cert_file.unwrap()).unwrap();
-    assert_ne!(made[0], old.der);
+    let certificate = crate::files::load_certificates(&info.cert_file.unwrap()).unwrap();
+    assert_ne!(certificate[0], old.der);
 }
 
 fn mode(path: &Path) -> u32 {

@@ -3,23 +3,23 @@
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose as Eku};
 use time::{Duration, OffsetDateTime};
 
-use super::{CertificateDirectory, authority, params, root, shake_hands, with};
+use super::{CertificateDirectory, authority, handshake, params, params_with, root};
 use crate::{Client, Expected, Server, TlsInfo};
 
 /// The client and server sides of a member whose certificate is issued to "m".
 struct Member(Client, Server);
 
 impl Member {
-    fn new(directory: &CertificateDirectory, own: CertificateParams) -> Self {
-        directory.serve(&directory.client_ca.signs(own));
+    fn new(directory: &CertificateDirectory, member_params: CertificateParams) -> Self {
+        directory.serve(&directory.client_ca.issue(member_params));
         let info = TlsInfo { allowed_cn: vec!["m".to_owned()], ..directory.info() };
         let expected = Expected { hosts: vec!["localhost".to_owned()], is_mutual: true };
         let client = Client::new(&info, false).unwrap().renewing_for(expected.clone());
         Self(client, Server::new(info).unwrap().renewing_for(expected))
     }
 
-    fn works(&self) -> bool {
-        shake_hands(self.0.config().unwrap(), &self.1).is_ok()
+    fn can_connect(&self) -> bool {
+        handshake(self.0.config().unwrap(), &self.1).is_ok()
     }
 
     fn refuses_files(&self) -> bool {
@@ -38,32 +38,38 @@ fn a_certificate_that_cannot_work_does_not_replace_a_working_one() {
     let member = Member::new(&directory, params("m"));
     let ca = &directory.client_ca;
     let tomorrow = OffsetDateTime::now_utc() + Duration::days(1);
-    let mut cut = ca.signs(params("m"));
-    cut.pem += &ca.pem[..100];
+    let mut truncated = ca.issue(params("m"));
+    truncated.pem += &ca.pem[..100];
     for (fault, renewed) in [
-        ("expired", ca.signs(expired(params("m")))),
-        ("not yet valid", ca.signs(with("m", |new| new.not_before = tomorrow))),
-        ("for servers", ca.signs(with("m", |new| new.extended_key_usages = vec![Eku::ServerAuth]))),
-        ("for clients", ca.signs(with("m", |new| new.extended_key_usages = vec![Eku::ClientAuth]))),
-        ("without the host", ca.signs(with("m", |new| new.subject_alt_names.clear()))),
-        ("not allowed", ca.signs(params("other"))),
-        ("without its issuer", ca.signs(authority("middle")).signs(params("m"))),
-        ("half written", cut),
+        ("expired", ca.issue(expired(params("m")))),
+        ("not yet valid", ca.issue(params_with("m", |new| new.not_before = tomorrow))),
+        (
+            "for servers",
+            ca.issue(params_with("m", |new| new.extended_key_usages = vec![Eku::ServerAuth])),
+        ),
+        (
+            "for clients",
+            ca.issue(params_with("m", |new| new.extended_key_usages = vec![Eku::ClientAuth])),
+        ),
+        ("without the host", ca.issue(params_with("m", |new| new.subject_alt_names.clear()))),
+        ("not allowed", ca.issue(params("other"))),
+        ("without its issuer", ca.issue(authority("middle")).issue(params("m"))),
+        ("half written", truncated),
     ] {
         directory.serve(&renewed);
-        assert!(member.works() && member.refuses_files(), "{fault}");
+        assert!(member.can_connect() && member.refuses_files(), "{fault}");
     }
-    directory.serve(&ca.signs(params("m")));
-    assert!(member.works() && !member.refuses_files());
+    directory.serve(&ca.issue(params("m")));
+    assert!(member.can_connect() && !member.refuses_files());
 }
 
 #[test]
 fn a_fault_does_not_count_if_the_certificate_in_use_has_it_too_or_has_expired() {
-    let nameless = || with("m", |params| params.subject_alt_names.clear());
+    let nameless = || params_with("m", |params| params.subject_alt_names.clear());
     for old in [nameless(), expired(params("m"))] {
         let directory = CertificateDirectory::new();
         let member = Member::new(&directory, old);
-        directory.serve(&directory.client_ca.signs(nameless()));
+        directory.serve(&directory.client_ca.issue(nameless()));
         assert!(!member.refuses_files());
     }
 }
@@ -72,23 +78,23 @@ fn a_fault_does_not_count_if_the_certificate_in_use_has_it_too_or_has_expired() 
 fn a_ca_file_that_cannot_work_is_refused_but_a_removal_takes_effect() {
     let directory = CertificateDirectory::new();
     let member = Member::new(&directory, params("m"));
-    let own = &directory.client_ca.pem;
+    let ca_pem = &directory.client_ca.pem;
     let other = root(authority("other")).pem;
-    directory.write("ca.pem", other.clone() + own);
+    directory.write("ca.pem", other.clone() + ca_pem);
     assert!(!member.refuses_files());
     for text in [
         String::new(),
         "<html>503</html>".to_owned(),
-        other.clone() + &own[..200],
-        format!("\u{feff}{own}{other}"),
+        other.clone() + &ca_pem[..200],
+        format!("\u{feff}{ca_pem}{other}"),
         root(expired(authority("ca"))).pem,
         root(authority("of another cluster")).pem,
     ] {
         directory.write("ca.pem", &text);
-        assert!(member.works() && member.refuses_files(), "{text}");
+        assert!(member.can_connect() && member.refuses_files(), "{text}");
     }
     directory.write("ca.pem", other);
-    assert!(!member.works() && !member.refuses_files());
+    assert!(!member.can_connect() && !member.refuses_files());
 }
 
 #[test]
@@ -98,14 +104,14 @@ fn a_ca_and_its_certificate_may_arrive_in_any_order() {
         let ca = root(authority("new"));
         let member = Member::new(&directory, params("m"));
         for is_ca in order {
-            assert!(member.works());
+            assert!(member.can_connect());
             if is_ca {
                 directory.write("ca.pem", &ca.pem)
             } else {
-                directory.serve(&ca.signs(params("m")))
+                directory.serve(&ca.issue(params("m")))
             }
         }
-        assert!(member.works() && !member.refuses_files());
+        assert!(member.can_connect() && !member.refuses_files());
         assert_eq!(member.1.report().authorities[0].name, "new");
     }
 }
@@ -116,9 +122,9 @@ fn a_removal_takes_effect_even_if_the_same_change_adds_a_ca() {
     let member = Member::new(&directory, params("m"));
     let kept = root(authority("kept")).pem;
     directory.write("ca.pem", kept.clone() + &directory.client_ca.pem);
-    assert!(member.works());
+    assert!(member.can_connect());
     directory.write("ca.pem", kept + &root(authority("added")).pem);
-    assert!(!member.works() && !member.refuses_files());
+    assert!(!member.can_connect() && !member.refuses_files());
 }
 
 #[test]
@@ -127,11 +133,11 @@ fn a_new_ca_waits_until_its_certificate_can_be_used() {
     let ca = root(authority("new"));
     let member = Member::new(&directory, params("m"));
     directory.write("ca.pem", &ca.pem);
-    let mut with_another_key = ca.signs(params("m"));
-    with_another_key.pem = ca.signs(params("m")).pem;
-    for renewed in [with_another_key, ca.signs(params("not allowed"))] {
+    let mut with_another_key = ca.issue(params("m"));
+    with_another_key.pem = ca.issue(params("m")).pem;
+    for renewed in [with_another_key, ca.issue(params("not allowed"))] {
         directory.serve(&renewed);
-        assert!(member.works() && member.refuses_files());
+        assert!(member.can_connect() && member.refuses_files());
     }
 }
 
@@ -140,8 +146,8 @@ fn a_renewal_for_clients_must_keep_its_intermediate_ca_but_not_its_root() {
     let directory = CertificateDirectory::new();
     let server = directory.server();
     let ca = &directory.server_ca;
-    let middle = ca.signs(authority("middle"));
-    let old = ca.signs(expired(authority("middle")));
+    let middle = ca.issue(authority("middle"));
+    let old = ca.issue(expired(authority("middle")));
     for (issuer, rest, is_refused) in [
         (&middle, &*middle.pem, false),
         (&middle, "", true),
@@ -149,7 +155,7 @@ fn a_renewal_for_clients_must_keep_its_intermediate_ca_but_not_its_root() {
         (ca, &*ca.pem, false),
         (ca, "", false),
     ] {
-        let mut renewed = issuer.signs(params("server"));
+        let mut renewed = issuer.issue(params("server"));
         renewed.pem += rest;
         directory.serve(&renewed);
         assert_eq!(server.report().has_refused_files, is_refused);
@@ -164,6 +170,6 @@ fn handshakes_and_reports_go_on_while_a_file_hangs() {
     let key = directory.path("key.pem");
     std::fs::remove_file(&key).unwrap();
     assert!(std::process::Command::new("mkfifo").arg(key).status().unwrap().success());
-    assert!(member.works());
+    assert!(member.can_connect());
     assert!(!member.refuses_files());
 }

@@ -26,14 +26,14 @@ fn sequence(content: Vec<u8>) -> Vec<u8> {
 }
 
 /// The certificate without its version and its extensions, signed by `issuer`.
-fn version1(of: &Issued, issuer: &KeyPair) -> CertificateDer<'static> {
-    let (tbs, rest) = split(content(&of.der));
+fn version1(issued: &Issued, issuer: &KeyPair) -> CertificateDer<'static> {
+    let (tbs, rest) = split(content(&issued.der));
     let (_version, mut fields) = split(content(tbs));
     let mut kept = Vec::new();
     for _ in 0..6 {
-        let (field, behind) = split(fields);
+        let (field, rest) = split(fields);
         kept.extend_from_slice(field);
-        fields = behind;
+        fields = rest;
     }
     let tbs = sequence(kept);
     let signature = BitString::new(0, &issuer.sign(&tbs).unwrap()).to_der_vec().unwrap();
@@ -41,7 +41,7 @@ fn version1(of: &Issued, issuer: &KeyPair) -> CertificateDer<'static> {
 }
 
 /// Connects with this client certificate chain, which may contain any X.509 version.
-fn show(
+fn connect_with_chain(
     certificates: &CertificateDirectory,
     chain: &[CertificateDer<'static>],
     key: &Issued,
@@ -51,28 +51,30 @@ fn show(
     roots.add(certificates.server_ca.der.clone()).unwrap();
     let provider = aws_lc_rs::default_provider();
     let key = provider.key_provider.load_private_key(key.secret()).unwrap();
-    let own = SingleCertAndKey::from(CertifiedKey::new(chain.to_vec(), key));
+    let resolver = SingleCertAndKey::from(CertifiedKey::new(chain.to_vec(), key));
     let config = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[version])
         .unwrap()
         .with_root_certificates(roots)
-        .with_client_cert_resolver(Arc::new(own));
-    shake_hands(Arc::new(config), &certificates.server())
+        .with_client_cert_resolver(Arc::new(resolver));
+    handshake(Arc::new(config), &certificates.server())
 }
 
 #[test]
 fn a_certificate_of_version_1_is_taken_from_its_holder() {
     let certificates = CertificateDirectory::new();
-    let alice = certificates.client_ca.signs(params("alice"));
+    let alice = certificates.client_ca.issue(params("alice"));
     let older = version1(&alice, &certificates.client_ca.key);
-    let other = certificates.client_ca.signs(params("mallory"));
+    let other = certificates.client_ca.issue(params("mallory"));
     for version in [&TLS12, &TLS13] {
         let connection =
-            show(&certificates, std::slice::from_ref(&older), &alice, version).unwrap();
+            connect_with_chain(&certificates, std::slice::from_ref(&older), &alice, version)
+                .unwrap();
         let leaf = &connection.peer_certificates().unwrap()[0];
         assert_eq!(crate::Identity::from_der(leaf).unwrap().common_name, "alice");
         assert!(
-            show(&certificates, std::slice::from_ref(&older), &other, version).is_err(),
+            connect_with_chain(&certificates, std::slice::from_ref(&older), &other, version)
+                .is_err(),
             "another key"
         );
     }
@@ -81,35 +83,38 @@ fn a_certificate_of_version_1_is_taken_from_its_holder() {
 #[test]
 fn a_certificate_of_version_1_is_judged_as_any_other() {
     let certificates = CertificateDirectory::new();
-    let takes = |chain: &[CertificateDer<'static>], key: &Issued| {
-        show(&certificates, chain, key, &TLS13).is_ok()
+    let accepts = |chain: &[CertificateDer<'static>], key: &Issued| {
+        connect_with_chain(&certificates, chain, key, &TLS13).is_ok()
     };
-    let alice = certificates.client_ca.signs(params("alice"));
+    let alice = certificates.client_ca.issue(params("alice"));
     let older = version1(&alice, &certificates.client_ca.key);
-    assert!(takes(std::slice::from_ref(&older), &alice));
-    assert!(!takes(&[version1(&alice, &certificates.server_ca.key)], &alice), "signed by another");
+    assert!(accepts(std::slice::from_ref(&older), &alice));
+    assert!(
+        !accepts(&[version1(&alice, &certificates.server_ca.key)], &alice),
+        "signed by another CA"
+    );
     let mut changed = older.to_vec();
     let at = changed.windows(5).position(|bytes| bytes == b"alice").unwrap();
     changed[at..at + 5].copy_from_slice(b"admin");
-    assert!(!takes(&[changed.into()], &alice), "its name was changed");
-    let old = certificates.client_ca.signs(with("alice", |params| {
+    assert!(!accepts(&[changed.into()], &alice), "its name was changed");
+    let old = certificates.client_ca.issue(params_with("alice", |params| {
         params.not_before = OffsetDateTime::now_utc() - Duration::days(2);
         params.not_after = OffsetDateTime::now_utc() - Duration::days(1);
     }));
-    assert!(!takes(&[version1(&old, &certificates.client_ca.key)], &old), "expired");
+    assert!(!accepts(&[version1(&old, &certificates.client_ca.key)], &old), "expired");
 }
 
 #[test]
 fn nobody_signs_with_a_certificate_of_version_1_but_a_root() {
     let certificates = CertificateDirectory::new();
-    let takes = |chain: &[CertificateDer<'static>], key: &Issued| {
-        show(&certificates, chain, key, &TLS13).is_ok()
+    let accepts = |chain: &[CertificateDer<'static>], key: &Issued| {
+        connect_with_chain(&certificates, chain, key, &TLS13).is_ok()
     };
-    let middle = certificates.client_ca.signs(authority("middle"));
-    let leaf = middle.signs(params("a"));
+    let middle = certificates.client_ca.issue(authority("middle"));
+    let leaf = middle.issue(params("a"));
     let older_leaf = version1(&leaf, &middle.key);
     let older_middle = version1(&middle, &certificates.client_ca.key);
-    assert!(takes(&[older_leaf.clone(), middle.der.clone()], &leaf));
-    assert!(!takes(&[older_leaf, older_middle.clone()], &leaf));
-    assert!(!takes(&[leaf.der.clone(), older_middle], &leaf));
+    assert!(accepts(&[older_leaf.clone(), middle.der.clone()], &leaf));
+    assert!(!accepts(&[older_leaf, older_middle.clone()], &leaf));
+    assert!(!accepts(&[leaf.der.clone(), older_middle], &leaf));
 }

@@ -72,9 +72,9 @@ impl<'a> Fields<'a> {
 
 fn read_version(fields: &mut Reader<'_>) -> Result<i64, Malformed> {
     let Some(mut field) = fields.optional(constructed(0))? else { return Ok(1) };
-    let from_zero = field.integer(INTEGER)?;
-    require(matches!(from_zero, 0..=2))?;
-    Ok(from_zero + 1)
+    let zero_based = field.integer(INTEGER)?;
+    require(matches!(zero_based, 0..=2))?;
+    Ok(zero_based + 1)
 }
 
 /// The content of the list of extensions. As in Go, fields that the version does not define are ignored.
@@ -143,8 +143,10 @@ impl<'a> Certificate<'a> {
         let Fields { signed, algorithm, signature, .. } = self.fields;
         let algorithm = algorithm.signature_algorithm().ok_or(Rejection::UnsupportedSignature)?;
         let signature = signature.whole_bytes().ok_or(Rejection::BadSignature)?;
-        let candidates =
-            algorithms.iter().copied().filter(|one| one.signature_alg_id() == algorithm);
+        let candidates = algorithms
+            .iter()
+            .copied()
+            .filter(|candidate| candidate.signature_alg_id() == algorithm);
         key.verify(candidates, signed, signature)
     }
 }

@@ -22,8 +22,8 @@ pub(crate) fn check(chain: &[&Certificate<'_>], budget: &mut usize) -> Result<()
         let count = constraints.permitted.len() + constraints.excluded.len();
         for issued in &chain[..position] {
             let names = &issued.extensions.names;
-            let left = budget.checked_sub(names.len().saturating_mul(count));
-            *budget = left.ok_or(Rejection::OnlyInGo(OnlyInGo::TooManyComparisons))?;
+            let remaining = budget.checked_sub(names.len().saturating_mul(count));
+            *budget = remaining.ok_or(Rejection::OnlyInGo(OnlyInGo::TooManyComparisons))?;
             check_names(names, constraints)?;
         }
     }
@@ -41,8 +41,9 @@ fn check_names(
         return Err(Rejection::OnlyInGo(OnlyInGo::MappedAddress));
     }
     let address = |address: &IpAddr| {
-        let is_in = |list: &[Network]| list.iter().any(|network| contains(network, *address));
-        (permitted.networks.is_empty() || is_in(&permitted.networks)) && !is_in(&excluded.networks)
+        let is_listed = |list: &[Network]| list.iter().any(|network| contains(network, *address));
+        (permitted.networks.is_empty() || is_listed(&permitted.networks))
+            && !is_listed(&excluded.networks)
     };
     let dns = |name: &&str| is_domain_allowed(name, &permitted.dns, &excluded.dns);
     let uri = |host: &String| {
@@ -51,7 +52,8 @@ fn check_names(
         })
     };
     let email = |address: &&str| {
-        Mailbox::parse(address).is_ok_and(|one| is_mailbox_allowed(&one, permitted, excluded))
+        Mailbox::parse(address)
+            .is_ok_and(|mailbox| is_mailbox_allowed(&mailbox, permitted, excluded))
     };
     let is_allowed = names.addresses.iter().all(address)
         && names.dns.iter().all(dns)
@@ -66,13 +68,17 @@ fn is_domain_allowed(name: &str, permitted: &[&str], excluded: &[&str]) -> bool 
         && !excluded.iter().any(|base| overlaps(name, base))
 }
 
-fn is_mailbox_allowed(one: &Mailbox, permitted: &Subtrees<'_>, excluded: &Subtrees<'_>) -> bool {
+fn is_mailbox_allowed(
+    mailbox: &Mailbox,
+    permitted: &Subtrees<'_>,
+    excluded: &Subtrees<'_>,
+) -> bool {
     let is_permitted = (permitted.mailboxes.is_empty() && permitted.email_domains.is_empty())
-        || permitted.mailboxes.contains(one)
-        || permitted.email_domains.iter().any(|base| is_in_domain(&one.domain, base));
+        || permitted.mailboxes.contains(mailbox)
+        || permitted.email_domains.iter().any(|base| is_in_domain(&mailbox.domain, base));
     is_permitted
-        && !excluded.mailboxes.contains(one)
-        && !excluded.email_domains.iter().any(|base| overlaps(&one.domain, base))
+        && !excluded.mailboxes.contains(mailbox)
+        && !excluded.email_domains.iter().any(|base| overlaps(&mailbox.domain, base))
 }
 
 /// Whether `name` is `base` or one of its subdomains. A `base` with a leading dot matches only subdomains, and an empty
@@ -87,7 +93,8 @@ fn is_in_domain(name: &str, base: &str) -> bool {
 /// Whether `name` is in the domain `base`, or is a wildcard name that matches `base`.
 fn overlaps(name: &str, base: &str) -> bool {
     let parents = name.split_once('.').zip(base.split_once('.'));
-    let is_sibling = parents.is_some_and(|((_, one), (_, other))| one.eq_ignore_ascii_case(other));
+    let is_sibling = parents
+        .is_some_and(|((_, parent), (_, base_parent))| parent.eq_ignore_ascii_case(base_parent));
     is_in_domain(name, base) || (name.starts_with('*') && is_sibling)
 }
 

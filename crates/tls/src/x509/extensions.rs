@@ -96,7 +96,7 @@ impl<'a> Extensions<'a> {
     /// Parses the content of the list of extensions.
     pub(super) fn parse(list: &'a [u8]) -> Result<Self, Malformed> {
         let mut list = Reader(list);
-        let mut all = Self { allows_signing_certificates: true, ..Self::default() };
+        let mut extensions = Self { allows_signing_certificates: true, ..Self::default() };
         let mut seen = BTreeSet::new();
         while !list.is_empty() {
             let mut extension = list.nested(SEQUENCE)?;
@@ -104,17 +104,18 @@ impl<'a> Extensions<'a> {
             let oid = extension.big_oid()?;
             let is_critical = extension.flag()?;
             require(seen.insert(oid))?;
-            let may_be_critical = all.read(oid, extension.nested(OCTET_STRING)?, is_critical)?;
-            all.has_unhandled_critical |= is_critical && !may_be_critical;
+            let may_be_critical =
+                extensions.read(oid, extension.nested(OCTET_STRING)?, is_critical)?;
+            extensions.has_unhandled_critical |= is_critical && !may_be_critical;
         }
-        Ok(all)
+        Ok(extensions)
     }
 
     /// Whether the extended key usage extension allows `usage`. This is true if the extension is absent, or if it lists
     /// `usage` or `anyExtendedKeyUsage`.
     pub(crate) fn allows_usage(&self, usage: &[u8]) -> bool {
         let usages = &self.extended_usages;
-        usages.is_empty() || usages.iter().any(|one| *one == usage || *one == ANY_USAGE)
+        usages.is_empty() || usages.iter().any(|listed| *listed == usage || *listed == ANY_USAGE)
     }
 
     /// Reads one extension, and returns whether it was understood.
@@ -215,25 +216,25 @@ impl<'a> NameConstraints<'a> {
 
 impl<'a> Subtrees<'a> {
     fn parse(mut list: Reader<'a>) -> Result<Self, Malformed> {
-        let mut all = Self::default();
+        let mut subtrees = Self::default();
         while !list.is_empty() {
             let base = list.nested(SEQUENCE)?.any()?;
             match base.tag {
-                DNS => all.dns.push(domain_constraint(base.content)?),
-                IP => all.networks.push(Network::parse(base.content)?),
+                DNS => subtrees.dns.push(domain_constraint(base.content)?),
+                IP => subtrees.networks.push(Network::parse(base.content)?),
                 EMAIL if base.content.contains(&b'@') => {
-                    all.mailboxes.push(Mailbox::parse(ascii(base.content)?)?);
+                    subtrees.mailboxes.push(Mailbox::parse(ascii(base.content)?)?);
                 }
-                EMAIL => all.email_domains.push(domain_constraint(base.content)?),
+                EMAIL => subtrees.email_domains.push(domain_constraint(base.content)?),
                 URI => {
                     let domain = domain_constraint(base.content)?;
                     require(domain.parse::<IpAddr>().is_err())?;
-                    all.uri_domains.push(domain);
+                    subtrees.uri_domains.push(domain);
                 }
-                _ => all.has_others = true,
+                _ => subtrees.has_others = true,
             }
         }
-        Ok(all)
+        Ok(subtrees)
     }
 
     pub(super) const fn len(&self) -> usize {

@@ -81,8 +81,9 @@ impl<'a> PublicKey<'a> {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), Rejection> {
-        let own = self.algorithm?;
-        let algorithm = candidates.into_iter().find(|one| one.public_key_alg_id() == own);
+        let key_algorithm = self.algorithm?;
+        let algorithm =
+            candidates.into_iter().find(|candidate| candidate.public_key_alg_id() == key_algorithm);
         let algorithm = algorithm.ok_or(Rejection::BadSignature)?;
         algorithm
             .verify_signature(self.bytes, message, signature)

@@ -22,7 +22,7 @@ const BMP_STRING: u8 = 0x1e;
 /// The values of one attribute of an encoded name, in their order.
 pub(crate) fn values(name: &[u8], attribute: &[u8]) -> Result<Vec<String>, Malformed> {
     let mut sets = Reader(name).nested(SEQUENCE)?;
-    let mut found = Vec::new();
+    let mut values = Vec::new();
     while !sets.is_empty() {
         let mut set = sets.nested(SET)?;
         while !set.is_empty() {
@@ -30,11 +30,11 @@ pub(crate) fn values(name: &[u8], attribute: &[u8]) -> Result<Vec<String>, Malfo
             let oid = pair.oid()?;
             let value = pair.any()?;
             if oid == attribute {
-                found.push(decode(value)?);
+                values.push(decode(value)?);
             }
         }
     }
-    Ok(found)
+    Ok(values)
 }
 
 fn decode(Element { tag, content, .. }: Element<'_>) -> Result<String, Malformed> {

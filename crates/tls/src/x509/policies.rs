@@ -38,13 +38,14 @@ impl Limits {
         }
     }
 
-    /// Returns the limits that apply below a CA that declares the limits `own`.
-    fn below(self, own: Self, is_self_issued: bool) -> Self {
-        let next = |limit: u32, own| limit.saturating_sub((!is_self_issued).into()).min(own);
+    /// Returns the limits that apply below a CA that declares the limits `declared`.
+    fn below(self, declared: Self, is_self_issued: bool) -> Self {
+        let next =
+            |limit: u32, declared| limit.saturating_sub((!is_self_issued).into()).min(declared);
         Self {
-            explicit: next(self.explicit, own.explicit),
-            mapping: next(self.mapping, own.mapping),
-            any: next(self.any, own.any),
+            explicit: next(self.explicit, declared.explicit),
+            mapping: next(self.mapping, declared.mapping),
+            any: next(self.any, declared.any),
         }
     }
 }
@@ -72,21 +73,21 @@ pub(crate) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
     let mut limits = Limits::NONE;
     let mut all_have_policies = true;
     for issuer in issuers.iter().rev() {
-        let own = &issuer.extensions.policies;
+        let policies = &issuer.extensions.policies;
         let is_self_issued = issuer.fields.subject == issuer.fields.issuer;
-        let valid = valid(&own.listed, &expected, limits.any > 0 || is_self_issued);
-        expected = &valid - &own.mappings.iter().map(|one| one.from).collect();
-        all_have_policies &= !own.listed.is_empty();
+        let valid = valid(&policies.listed, &expected, limits.any > 0 || is_self_issued);
+        expected = &valid - &policies.mappings.iter().map(|mapping| mapping.from).collect();
+        all_have_policies &= !policies.listed.is_empty();
         if limits.mapping > 0 && all_have_policies {
-            if own.mappings.iter().any(|one| one.from == ANY || one.to == ANY) {
+            if policies.mappings.iter().any(|mapping| mapping.from == ANY || mapping.to == ANY) {
                 return false;
             }
-            let applied = own.mappings.iter().filter(|one| allows(&valid, one.from));
-            expected.extend(applied.map(|one| one.to));
+            let applied = policies.mappings.iter().filter(|mapping| allows(&valid, mapping.from));
+            expected.extend(applied.map(|mapping| mapping.to));
         }
-        limits = limits.below(Limits::of(own), is_self_issued);
+        limits = limits.below(Limits::of(policies), is_self_issued);
     }
-    let own = &leaf.extensions.policies;
-    limits.below(Limits::of(own), false).explicit > 0
-        || !valid(&own.listed, &expected, limits.any > 0).is_empty()
+    let policies = &leaf.extensions.policies;
+    limits.below(Limits::of(policies), false).explicit > 0
+        || !valid(&policies.listed, &expected, limits.any > 0).is_empty()
 }

@@ -93,10 +93,10 @@ pub(super) async fn open(
     dial: &DialOptions,
     ready: &Arc<Notify>,
 ) -> io::Result<(Connection, impl Future<Output = ()> + use<>)> {
-    let late = |_| io::Error::other("i/o timeout");
+    let timed_out = |_| io::Error::other("i/o timeout");
     let stream = match &dial.dialer {
         Some(dialer) => Box::new(dialer(&endpoint.authority)?),
-        None => timeout(DIAL_TIMEOUT, endpoint.connect(&dial.tls)).await.map_err(late)??,
+        None => timeout(DIAL_TIMEOUT, endpoint.connect(&dial.tls)).await.map_err(timed_out)??,
     };
     let socket = BufferedSocket::new(stream);
     let mut builder = Builder::new();
@@ -109,29 +109,29 @@ pub(super) async fn open(
         .max_local_error_reset_streams(None);
     let (requests, mut connection) =
         builder.handshake(socket.handle()).await.map_err(io::Error::other)?;
-    let mut pings = connection.ping_pong().expect("it was not taken before");
-    let mut serving = Box::pin(async move {
+    let mut pings = connection.ping_pong().expect("the ping handle is taken only once");
+    let mut driver = Box::pin(async move {
         let mut connection = pin!(async { connection.await.map_err(io::Error::other) });
         run_buffered::<_, _, io::Error>(&socket, connection.as_mut()).await
     });
     // Ping first, because the kernel accepts connections even for a hung process.
     let pong = tokio::select! {
-        ended = &mut serving => {
+        ended = &mut driver => {
             return Err(ended.err().unwrap_or_else(|| io::Error::other("connection closed")));
         }
         pong = timeout(DIAL_TIMEOUT, pings.ping(Ping::opaque())) => pong,
     };
-    pong.map_err(late)?.map_err(io::Error::other)?;
+    pong.map_err(timed_out)?.map_err(io::Error::other)?;
     if requests.current_max_send_streams() == 0 {
         return Err(io::Error::other("the server allows no calls"));
     }
     let calls = Arc::new(OpenCalls { open: AtomicUsize::new(0), ready: Arc::clone(ready) });
     let counted = Arc::clone(&calls);
     let keep_alive = dial.keep_alive;
-    let serving = async move {
+    let driver = async move {
         let is_busy = move || counted.open.load(Ordering::Relaxed) > 0;
         tokio::select! {
-            ended = serving => {
+            ended = driver => {
                 if let Err(error) = ended {
                     tracing::debug!(%error, "a connection to the cluster ended");
                 }
@@ -141,7 +141,7 @@ pub(super) async fn open(
             }
         }
     };
-    Ok((Connection { requests, calls }, serving))
+    Ok((Connection { requests, calls }, driver))
 }
 
 /// Pings the server periodically, and returns when a ping times out.

@@ -64,7 +64,7 @@ pub(super) async fn monitor(upstream: Weak<Upstream>) {
 /// Probes an endpoint and records the result. Returns true if the endpoint confirmed that it has a leader.
 async fn probe(link: Rc<EndpointPool>) -> bool {
     let health = match CallSlot::try_acquire(&link) {
-        Some(slot) => timeout(TIMEOUT, ask(slot)).await.unwrap_or(Some(Health::Unusable)),
+        Some(slot) => timeout(TIMEOUT, send_probe(slot)).await.unwrap_or(Some(Health::Unusable)),
         // Streams are still open on a retired connection, but no new connection can be made. Count this as a failed
         // probe.
         None if !link.is_connected() && !link.failover.is_closed() => Some(Health::Unusable),
@@ -85,7 +85,7 @@ async fn probe(link: Rc<EndpointPool>) -> bool {
 }
 
 /// Sends one probe. Returns None if the connection is lost.
-async fn ask(mut slot: CallSlot) -> Option<Health> {
+async fn send_probe(mut slot: CallSlot) -> Option<Health> {
     let mut headers = default_headers();
     headers.insert("hasleader", HeaderValue::from_static("true"));
     headers.insert(etched_net::grpc::FITNESS_PROBE, HeaderValue::from_static("true"));
@@ -122,11 +122,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_endpoint_ranks_below_a_voter_that_waits_for_an_election() {
-        let silent_ends = RefCell::new(Vec::new());
+        let silent_sockets = RefCell::new(Vec::new());
         let dialer: Dialer = Box::new(move |_| {
-            let (near, far) = tokio::io::duplex(1 << 16);
-            silent_ends.borrow_mut().push(far);
-            Ok(near)
+            let (local, remote) = tokio::io::duplex(1 << 16);
+            silent_sockets.borrow_mut().push(remote);
+            Ok(local)
         });
         let dial = Rc::new(DialOptions {
             tls: etched_tls::Client::new(&Default::default(), false).unwrap(),

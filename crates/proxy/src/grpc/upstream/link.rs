@@ -102,12 +102,12 @@ impl EndpointPool {
                 self.needs_connection.notified().await;
             }
             match connection::open(&self.endpoint, &dial, &ready).await {
-                Ok((connection, serving)) => {
+                Ok((connection, driver)) => {
                     tracing::debug!(endpoint = self.address, "connected");
                     let link = Rc::clone(&self);
                     let calls = Arc::clone(&connection.calls);
                     tokio::task::spawn_local(async move {
-                        serving.await;
+                        driver.await;
                         link.retire(&calls);
                     });
                     self.connections.borrow_mut().push(connection);

@@ -97,11 +97,11 @@ impl Upstream {
     pub(super) fn set_endpoints(&self, endpoints: &[String]) {
         let mut links = self.links.borrow_mut();
         links.retain(|link| {
-            let stays = endpoints.contains(&link.address);
-            if !stays {
+            let is_kept = endpoints.contains(&link.address);
+            if !is_kept {
                 self.draining.borrow_mut().push(Rc::clone(link));
             }
-            stays
+            is_kept
         });
         for address in endpoints {
             if !links.iter().any(|link| link.address == *address) {
@@ -156,8 +156,8 @@ impl Upstream {
         // open another connection. During an election, this keeps calls away from the frozen leader that caused it.
         let connected = links.iter().filter(|link| link.is_connected());
         let best = connected.map(|link| link.health.get()).max().unwrap_or(Health::Unusable);
-        let in_turn = (0..links.len()).map(|_| &links[self.next_index() % links.len()]);
-        in_turn.filter(|link| link.health.get() >= best).find_map(CallSlot::try_acquire)
+        let rotation = (0..links.len()).map(|_| &links[self.next_index() % links.len()]);
+        rotation.filter(|link| link.health.get() >= best).find_map(CallSlot::try_acquire)
     }
 
     /// Stops new calls from using this stream's connection. Called when the server does not respond.

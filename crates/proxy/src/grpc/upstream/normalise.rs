@@ -23,23 +23,23 @@ pub(super) fn normalise(path: &str, frame: Bytes) -> Result<Bytes, Status> {
         Ok(Method::Txn) if txn::depth(&message) > txn::DEPTH_MAX => {
             return Err(Status::invalid_argument("etcdserver: too many operations in txn request"));
         }
-        Ok(Method::Txn) => encode_again(Method::Txn, &message, txn::decode),
+        Ok(Method::Txn) => reencode(Method::Txn, &message, txn::decode),
         Ok(Method::Range | Method::RangeStream) => {
-            encode_again(Method::Range, &message, RangeRequest::decode)
+            reencode(Method::Range, &message, RangeRequest::decode)
         }
         _ => Ok(frame),
     };
     encoded.map_err(|error| Status::internal(format!("grpc: error unmarshalling request: {error}")))
 }
 
-fn encode_again<M: Message>(
+fn reencode<M: Message>(
     method: Method,
     message: &Bytes,
     decode: fn(Bytes) -> Result<M, DecodeError>,
 ) -> Result<Bytes, Malformed> {
     let request = decode(message.clone()).or_else(|_| {
-        let known = Schema::get().method(method.path()).ok_or(Malformed::Wire)?;
-        decode(as_go::rewrite(known.input, message)?).map_err(|_| Malformed::Wire)
+        let descriptor = Schema::get().method(method.path()).ok_or(Malformed::Wire)?;
+        decode(as_go::rewrite(descriptor.input, message)?).map_err(|_| Malformed::Wire)
     })?;
     Ok(grpc::frame(&request).into_bytes())
 }

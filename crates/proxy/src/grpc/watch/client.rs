@@ -39,7 +39,7 @@ const DUPLICATE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 pub(super) struct Client {
     hub: Rc<Hub>,
     headers: HeaderMap,
-    rights: StreamKey,
+    stream_key: StreamKey,
     user: User,
     outlet: ResponseSender,
     watchers: HashMap<i64, Rc<Watcher>>,
@@ -68,19 +68,19 @@ impl Client {
         // Do not forward the timeout. The client enforces its own deadline, and other upstream streams are shared by
         // several clients.
         headers.remove("grpc-timeout");
-        let (returns, returning) = mpsc::unbounded_channel();
-        let rights = StreamKey::from_headers(&headers);
+        let (detached_tx, detached_rx) = mpsc::unbounded_channel();
+        let stream_key = StreamKey::from_headers(&headers);
         Self {
-            user: hub.user(&rights),
-            rights,
+            user: hub.user(&stream_key),
+            stream_key,
             hub,
             headers,
             outlet,
             watchers: HashMap::new(),
             next_id: 0,
             own_stream: None,
-            detached_rx: returning,
-            detached_tx: returns,
+            detached_rx,
+            detached_tx,
             progress: None,
             generation: Rc::default(),
             last: ResponseHeader::default(),
@@ -120,11 +120,11 @@ impl Client {
             if !matches!(step, Step::Request(_)) {
                 reader.pause();
             }
-            let done = match step {
+            let result = match step {
                 Step::HasCapacity => Ok(()),
                 Step::Detached(id) => self.on_detached(id).await,
                 Step::Response(Ok(message)) => self.on_response(message),
-                Step::Response(Err(ended)) => self.resume(ended).await,
+                Step::Response(Err(end)) => self.resume(end).await,
                 Step::Request(Ok(Some(message))) => self.on_request(&message).await,
                 // The client has half-closed, but still receives events.
                 Step::Request(Ok(None)) => {
@@ -133,7 +133,7 @@ impl Client {
                 }
                 Step::Request(Err(status)) => Err(status),
             };
-            if let Err(status) = done {
+            if let Err(status) = result {
                 return status;
             }
             if self.progress.as_ref().is_some_and(|call| call.is_stale()) {
@@ -169,7 +169,7 @@ impl Client {
             id => id,
         };
         self.hub.namespace.prefix_watch(&mut request);
-        let group = self.hub.group(&request, &self.rights, &self.user);
+        let group = self.hub.group(&request, &self.stream_key, &self.user);
         if let Some(group) = &group {
             group.enter();
         }
@@ -223,7 +223,7 @@ impl Client {
             let stream = open_stream(&self.hub.upstream, self.headers.clone()).await;
             self.own_stream = Some(OwnStream::new(stream));
         }
-        let own_stream = self.own_stream.as_mut().expect("it was just opened");
+        let own_stream = self.own_stream.as_mut().expect("the stream was just opened");
         watcher.source.set(EventSource::Own(own_stream.create(id, request, is_awaited)));
         Ok(())
     }
@@ -232,8 +232,8 @@ impl Client {
     async fn on_detached(&mut self, id: i64) -> Result<(), Status> {
         // The watcher may have been cancelled, and its id may now belong to another watcher.
         self.generation.set(self.generation.get() + 1);
-        let returns = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);
-        match self.watchers.get(&id).is_some_and(returns) {
+        let is_detached = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);
+        match self.watchers.get(&id).is_some_and(is_detached) {
             true => self.create(id, false).await,
             false => Ok(()),
         }
@@ -344,8 +344,8 @@ impl Client {
                 // Return Unavailable, because the client is not at fault. It will reconnect, perhaps with a new token.
                 return Err(Status::unavailable("the watch was lost and cannot be created again"));
             }
-            let shown = if response.watch_id == number { id } else { response.watch_id };
-            self.push(shown, response);
+            let client_watch_id = if response.watch_id == number { id } else { response.watch_id };
+            self.push(client_watch_id, response);
             if let Some(watcher) = self.watcher_at(number, id) {
                 self.remove(id);
                 // As in etcd, the next watcher reuses this id.
@@ -378,7 +378,7 @@ impl Client {
     /// Tries to move a watcher to its group's shared watch. If that succeeds, cancels the watcher's dedicated watch.
     fn try_coalesce(&mut self, watcher: &Rc<Watcher>) {
         let EventSource::Own(watch_id) = watcher.source.get() else { return };
-        self.hub.try_coalesce(watcher, &self.rights);
+        self.hub.try_coalesce(watcher, &self.stream_key);
         if watcher.source.get() == EventSource::Shared
             && let Some(own_stream) = &mut self.own_stream
         {
@@ -412,12 +412,13 @@ impl Client {
     /// Requests progress on every stream that serves a watcher of this client.
     fn request_progress(&mut self) {
         let mut shared_streams: Vec<Rc<SharedStream>> = Vec::new();
-        for watcher in self.watchers.values().filter(|one| one.source.get() == EventSource::Shared)
+        for watcher in
+            self.watchers.values().filter(|watcher| watcher.source.get() == EventSource::Shared)
         {
             let shared_stream =
                 watcher.group.as_ref().and_then(|group| self.hub.shared_stream(group));
             if let Some(shared_stream) = shared_stream.filter(|shared_stream| {
-                !shared_streams.iter().any(|one| Rc::ptr_eq(one, shared_stream))
+                !shared_streams.iter().any(|other| Rc::ptr_eq(other, shared_stream))
             }) {
                 shared_streams.push(shared_stream);
             }
@@ -460,23 +461,26 @@ impl Client {
 
     /// Resumes the watchers after the dedicated stream has ended, unless the server's error must be passed on to the
     /// client.
-    async fn resume(&mut self, ended: StreamEnd) -> Result<(), Status> {
-        if let StreamEnd::Status(status) = ended
+    async fn resume(&mut self, end: StreamEnd) -> Result<(), Status> {
+        if let StreamEnd::Status(status) = end
             && !is_transient(&status)
         {
             return Err(status);
         }
         let Some(own_stream) = self.own_stream.take() else { return Ok(()) };
         sleep(RETRY_INTERVAL).await;
-        let awaited = |number: i64| {
-            own_stream.requested.iter().any(|(other, _, waits)| *other == number && *waits)
+        let is_create_awaited = |number: i64| {
+            own_stream
+                .requested
+                .iter()
+                .any(|(other, _, is_awaited)| *other == number && *is_awaited)
         };
         let mut watches: Vec<(i64, i64)> =
             own_stream.ids.iter().map(|(number, id)| (*number, *id)).collect();
         watches.sort_unstable();
         for (number, id) in watches {
             match self.watcher_at(number, id) {
-                Some(_) => self.create(id, awaited(number)).await?,
+                Some(_) => self.create(id, is_create_awaited(number)).await?,
                 None => self.confirm_cancel(id),
             }
         }

@@ -93,13 +93,13 @@ pub(super) struct Group {
 }
 
 impl GroupKey {
-    pub(super) fn new(request: &WatchCreateRequest, rights: &StreamKey, user: &User) -> Self {
+    pub(super) fn new(request: &WatchCreateRequest, stream_key: &StreamKey, user: &User) -> Self {
         Self {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
             filters: request.filters.clone(),
             prev_kv: request.prev_kv,
-            needs_leader: rights.needs_leader,
+            needs_leader: stream_key.needs_leader,
             user: user.clone(),
         }
     }
@@ -183,7 +183,7 @@ impl Group {
     pub(super) fn may_start(&self) -> bool {
         !self.has_shared_watch()
             && self.unshared_count.get() > 1
-            && self.lost_at.get().is_none_or(|lost| lost.elapsed() > RESTART_BACKOFF)
+            && self.lost_at.get().is_none_or(|lost_at| lost_at.elapsed() > RESTART_BACKOFF)
     }
 
     /// Records that the shared watch is being requested.
@@ -264,11 +264,11 @@ impl Group {
         let mut field = Vec::new();
         let mut count = 0;
         for member in self.members.borrow().iter() {
-            let is_asked =
+            let wants_progress =
                 member.request.progress_notify && member.source.get() == EventSource::Shared;
             // Skip a watcher that is ahead of this notification, which can happen if its previous server was further
             // ahead. The revision that a client sees must never decrease.
-            if is_asked && member.next_revision.get() <= response.revision() + 1 {
+            if wants_progress && member.next_revision.get() <= response.revision() + 1 {
                 encode_watch_id(member.id, &mut field);
                 // If the client's queue is full, skip the notification. The queued events tell the client the revision.
                 count += usize::from(member.outlet.try_push(&field, &response.rest));

@@ -63,8 +63,8 @@ impl Hub {
         logins.insert(token.into_bytes(), name);
     }
 
-    pub(super) fn user(&self, rights: &StreamKey) -> User {
-        let Some(token) = &rights.token else { return User::Anonymous };
+    pub(super) fn user(&self, stream_key: &StreamKey) -> User {
+        let Some(token) = &stream_key.token else { return User::Anonymous };
         let name = self.logins.borrow().get(token.as_bytes()).cloned();
         name.map_or_else(|| User::Token(token.clone()), User::Named)
     }
@@ -74,13 +74,13 @@ impl Hub {
     pub(super) fn group(
         &self,
         request: &WatchCreateRequest,
-        rights: &StreamKey,
+        stream_key: &StreamKey,
         user: &User,
     ) -> Option<Rc<Group>> {
         if request.fragment {
             return None;
         }
-        let scope = GroupKey::new(request, rights, user);
+        let scope = GroupKey::new(request, stream_key, user);
         let mut groups = self.groups.borrow_mut();
         let entry = groups
             .entry(scope.clone())
@@ -90,7 +90,7 @@ impl Hub {
 
     /// Adds a watcher to its group if it has caught up with the group. Starts a shared watch once a group has two
     /// watchers.
-    pub(super) fn try_coalesce(&self, watcher: &Rc<Watcher>, rights: &StreamKey) {
+    pub(super) fn try_coalesce(&self, watcher: &Rc<Watcher>, stream_key: &StreamKey) {
         let Some(group) = &watcher.group else { return };
         if group.may_join(watcher) {
             group.join(watcher);
@@ -98,7 +98,7 @@ impl Hub {
             let mut groups = self.groups.borrow_mut();
             let entry = groups.get_mut(&group.scope).expect("a group with watchers is registered");
             group.starting();
-            entry.stream.insert(self.shared_streams.get_or_open(rights)).start(group);
+            entry.stream.insert(self.shared_streams.get_or_open(stream_key)).start(group);
         }
     }
 

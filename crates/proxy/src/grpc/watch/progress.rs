@@ -57,8 +57,8 @@ impl PendingProgress {
     /// Handles the response of one stream. After the last one, responds to the client.
     pub(super) fn on_response(&self, header: ResponseHeader) {
         // Ignore the response if a watcher is moving between streams. Progress is requested again after the move.
-        let is_between = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);
-        if self.remaining.get() == 0 || self.is_stale() || self.watchers.iter().any(is_between) {
+        let is_moving = |watcher: &Rc<Watcher>| watcher.source.get() == EventSource::Own(0);
+        if self.remaining.get() == 0 || self.is_stale() || self.watchers.iter().any(is_moving) {
             return;
         }
         let mut lowest = self.lowest.borrow_mut();

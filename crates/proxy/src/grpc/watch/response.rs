@@ -116,10 +116,10 @@ impl Response {
 
     /// Returns the encoded response without the events before `revision`.
     pub(super) fn since(&self, revision: i64) -> Bytes {
-        let Ok(mut whole) = WatchResponse::decode(self.rest.clone()) else { return Bytes::new() };
+        let Ok(mut decoded) = WatchResponse::decode(self.rest.clone()) else { return Bytes::new() };
         let revision_of = |kv: &etched_proto::mvccpb::KeyValue| kv.mod_revision;
-        whole.events.retain(|event| event.kv.as_ref().map_or(0, revision_of) >= revision);
-        whole.encode_to_vec().into()
+        decoded.events.retain(|event| event.kv.as_ref().map_or(0, revision_of) >= revision);
+        decoded.encode_to_vec().into()
     }
 }
 
@@ -146,16 +146,16 @@ fn revision(event: Bytes) -> Option<i64> {
     Some(field(kv, MOD_REVISION, WireType::Varint, |from| decode_varint(from).ok())?? as i64)
 }
 
-/// Decodes the field `wanted` with `read`. Returns None if the message does not contain it.
+/// Decodes the field `field_number` with `read`. Returns None if the message does not contain it.
 fn field<T>(
     mut message: Bytes,
-    wanted: u32,
+    field_number: u32,
     kind: WireType,
     read: impl Fn(&mut Bytes) -> T,
 ) -> Option<T> {
     while message.has_remaining() {
         let (tag, wire) = decode_key(&mut message).ok()?;
-        if (tag, wire) == (wanted, kind) {
+        if (tag, wire) == (field_number, kind) {
             return Some(read(&mut message));
         }
         skip_field(wire, tag, &mut message, DecodeContext::default()).ok()?;
@@ -184,7 +184,7 @@ mod tests {
 
     fn read(response: &WatchResponse, namespace: &str) -> Response {
         let message = response.encode_to_vec().into();
-        Response::parse(message, &Namespace::new(namespace)).expect("an answer")
+        Response::parse(message, &Namespace::new(namespace)).expect("a response")
     }
 
     #[test]
@@ -193,10 +193,10 @@ mod tests {
             let response = read(&watch_response(from, &[5, 8]), "");
             assert_eq!((response.watch_id, response.events), (from, Some((5, 8))));
             assert_eq!(response.revision(), 9);
-            let mut whole = Vec::new();
-            encode_watch_id(to, &mut whole);
-            whole.extend_from_slice(&response.rest);
-            assert_eq!(WatchResponse::decode(&whole[..]), Ok(watch_response(to, &[5, 8])));
+            let mut encoded = Vec::new();
+            encode_watch_id(to, &mut encoded);
+            encoded.extend_from_slice(&response.rest);
+            assert_eq!(WatchResponse::decode(&encoded[..]), Ok(watch_response(to, &[5, 8])));
         }
     }
 
@@ -209,8 +209,8 @@ mod tests {
     #[test]
     fn keys_lose_the_namespace() {
         let response = read(&watch_response(0, &[5]), "n/");
-        let whole = WatchResponse::decode(response.rest).expect("an answer");
-        assert_eq!(whole.events[0].kv.as_ref().expect("a pair").key, "k");
+        let decoded = WatchResponse::decode(response.rest).expect("a response");
+        assert_eq!(decoded.events[0].kv.as_ref().expect("a pair").key, "k");
     }
 
     #[test]

@@ -65,18 +65,18 @@ impl SharedStreams {
         })
     }
 
-    pub(super) fn get_or_open(self: &Rc<Self>, rights: &StreamKey) -> Rc<SharedStream> {
+    pub(super) fn get_or_open(self: &Rc<Self>, stream_key: &StreamKey) -> Rc<SharedStream> {
         let mut open = self.open.borrow_mut();
-        let entry = open.entry(rights.clone());
-        Rc::clone(entry.or_insert_with(|| SharedStream::new(Rc::clone(self), rights.clone())))
+        let entry = open.entry(stream_key.clone());
+        Rc::clone(entry.or_insert_with(|| SharedStream::new(Rc::clone(self), stream_key.clone())))
     }
 }
 
 impl SharedStream {
-    fn new(streams: Rc<SharedStreams>, rights: StreamKey) -> Rc<Self> {
+    fn new(streams: Rc<SharedStreams>, stream_key: StreamKey) -> Rc<Self> {
         let (pending, requests) = mpsc::unbounded_channel();
         let shared_stream = Rc::new(Self { pending, last: RefCell::default() });
-        tokio::task::spawn_local(run(Rc::downgrade(&shared_stream), streams, rights, requests));
+        tokio::task::spawn_local(run(Rc::downgrade(&shared_stream), streams, stream_key, requests));
         shared_stream
     }
 
@@ -119,10 +119,10 @@ struct Watches {
 async fn run(
     shared_stream: Weak<SharedStream>,
     streams: Rc<SharedStreams>,
-    rights: StreamKey,
+    stream_key: StreamKey,
     mut pending: mpsc::UnboundedReceiver<PendingRequest>,
 ) {
-    let stream = open_stream(&streams.upstream, rights.headers()).await;
+    let stream = open_stream(&streams.upstream, stream_key.headers()).await;
     let mut watches = Watches {
         metrics: Arc::clone(&streams.metrics),
         refresh: Refresh::new(&stream),
@@ -162,7 +162,7 @@ async fn run(
         }
     }
     // Unregister this stream, so that later groups open a new one.
-    streams.open.borrow_mut().remove(&rights);
+    streams.open.borrow_mut().remove(&stream_key);
     watches.dissolve(pending).await;
 }
 

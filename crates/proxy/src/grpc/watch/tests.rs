@@ -44,19 +44,19 @@ fn header(revision: i64) -> ResponseHeader {
 }
 
 /// Returns the watch ids and revisions that were sent to a client.
-fn told(response: &mut ResponseReceiver) -> Vec<(i64, i64)> {
-    let mut cutter = MessageDecoder::default();
-    let mut told = Vec::new();
+fn sent_revisions(response: &mut ResponseReceiver) -> Vec<(i64, i64)> {
+    let mut decoder = MessageDecoder::default();
+    let mut sent = Vec::new();
     while let Poll::Ready(Some(Ok(data))) =
         Pin::new(&mut *response).poll_chunk(&mut Context::from_waker(Waker::noop()))
     {
-        cutter.push(&data);
+        decoder.push(&data);
     }
-    while let Ok(Some(message)) = cutter.next(usize::MAX) {
-        let response: WatchResponse = decode(&message).expect("an answer");
-        told.push((response.watch_id, response.header.expect("a header").revision));
+    while let Ok(Some(message)) = decoder.next(usize::MAX) {
+        let response: WatchResponse = decode(&message).expect("a response");
+        sent.push((response.watch_id, response.header.expect("a header").revision));
     }
-    told
+    sent
 }
 
 #[test]
@@ -69,10 +69,10 @@ fn the_lowest_progress_of_all_streams_counts() {
     ];
     let call = PendingProgress::new(2, outlet, watchers, &Rc::default());
     call.on_response(header(1002));
-    assert_eq!(told(&mut response), []);
+    assert_eq!(sent_revisions(&mut response), []);
     call.on_response(header(1000));
     call.on_response(header(1003));
-    assert_eq!(told(&mut response), [(NO_WATCHER, 1000)]);
+    assert_eq!(sent_revisions(&mut response), [(NO_WATCHER, 1000)]);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn a_watcher_is_not_told_of_less_progress_than_its_events_show() {
     let call = PendingProgress::new(2, outlet, watchers, &Rc::default());
     call.on_response(header(1000));
     call.on_response(header(1002));
-    assert_eq!(told(&mut response), [(1, 1000)]);
+    assert_eq!(sent_revisions(&mut response), [(1, 1000)]);
 }
 
 #[test]
@@ -95,11 +95,11 @@ fn progress_waits_for_a_watcher_that_is_between_two_streams() {
     let late = watcher(1, 900, EventSource::Own(0), &outlet);
     let call = PendingProgress::new(1, outlet, vec![Rc::clone(&late)], &moves);
     call.on_response(header(1000));
-    assert_eq!(told(&mut response), []);
+    assert_eq!(sent_revisions(&mut response), []);
     // The watcher arrives on its dedicated stream.
     late.source.set(EventSource::Own(1));
     moves.set(1);
-    assert!(call.is_stale(), "the streams are asked again");
+    assert!(call.is_stale(), "progress must be requested again");
 }
 
 #[test]
