@@ -72,29 +72,29 @@ pub fn io_reason(error: &std::io::Error) -> String {
 /// becomes `address already in use`.
 pub fn with_go_error_texts(text: &str) -> Cow<'_, str> {
     const NUMBER: &str = " (os error ";
-    let mut done = String::new();
+    let mut output = String::new();
     let mut rest = text;
     while let Some((before, suffix)) = rest.split_once(NUMBER) {
         let reason = suffix.split_once(')').and_then(|(number, suffix)| {
-            let rusts = std::io::Error::from_raw_os_error(number.parse().ok()?).to_string();
-            let (words, _) = rusts.split_once(NUMBER)?;
+            let rust_text = std::io::Error::from_raw_os_error(number.parse().ok()?).to_string();
+            let (words, _) = rust_text.split_once(NUMBER)?;
             Some((before.strip_suffix(words)?, words.to_owned(), suffix))
         });
         match reason {
             Some((before, words, suffix)) => {
                 let (first, others) = words.split_at(1);
-                done.extend([before, &first.to_ascii_lowercase(), others]);
+                output.extend([before, &first.to_ascii_lowercase(), others]);
                 rest = suffix;
             }
             None => {
-                done.extend([before, NUMBER]);
+                output.extend([before, NUMBER]);
                 rest = suffix;
             }
         }
     }
-    match done.is_empty() {
+    match output.is_empty() {
         true => Cow::Borrowed(text),
-        false => Cow::Owned(done + rest),
+        false => Cow::Owned(output + rest),
     }
 }
 
@@ -203,8 +203,8 @@ fn parse_unit<'a>(rest: &'a str, text: &str) -> Result<(i128, &'a str), ValueErr
     let is_number = |character: char| character.is_ascii_digit() || character == '.';
     let number_end = rest.find(|character| !is_number(character)).unwrap_or(rest.len());
     let (number, after) = rest.split_at(number_end);
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
+    let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if (integer.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return Err(invalid());
     }
     let unit_end = after.find(is_number).unwrap_or(after.len());
@@ -218,13 +218,15 @@ fn parse_unit<'a>(rest: &'a str, text: &str) -> Result<(i128, &'a str), ValueErr
         let text = quote(text);
         return Err(ValueError(format!("time: unknown unit {unit} in duration {text}")));
     };
-    let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| invalid())? };
+    let integer: u64 =
+        if integer.is_empty() { 0 } else { integer.parse().map_err(|_| invalid())? };
     // Digits after the 18th are below a nanosecond in every unit.
     let fraction = &fraction[..fraction.len().min(18)];
-    let scale = 10i128.pow(u32::try_from(fraction.len()).expect("at most 18"));
+    let scale =
+        10i128.pow(u32::try_from(fraction.len()).expect("the fraction has at most 18 digits"));
     let part: i128 =
         if fraction.is_empty() { 0 } else { fraction.parse().map_err(|_| invalid())? };
-    Ok((i128::from(whole) * nanos + part * nanos / scale, after))
+    Ok((i128::from(integer) * nanos + part * nanos / scale, after))
 }
 
 impl fmt::Display for GoDuration {
@@ -265,7 +267,7 @@ mod tests {
 
     #[test]
     fn what_the_system_says_is_told_as_go_tells_it() {
-        for (text, gos) in [
+        for (text, go_text) in [
             (
                 "cannot listen: Address already in use (os error 98)",
                 "cannot listen: address already in use",
@@ -277,7 +279,7 @@ mod tests {
             ("é (os error 13) (os error x) (os error", "é (os error 13) (os error x) (os error"),
             ("nothing", "nothing"),
         ] {
-            assert_eq!(with_go_error_texts(text), gos);
+            assert_eq!(with_go_error_texts(text), go_text);
         }
     }
 

@@ -123,18 +123,22 @@ impl fmt::Display for BootstrapError {
             }
             Self::Mismatch { missing, advertised, reason, .. } if !missing.is_empty() => {
                 write!(out, "--initial-cluster has {} ", missing.join(","))?;
-                let shown = join(advertised);
-                write!(out, "but missing from --initial-advertise-peer-urls={shown} ({reason})")
+                let advertised_text = join(advertised);
+                write!(
+                    out,
+                    "but missing from --initial-advertise-peer-urls={advertised_text} ({reason})"
+                )
             }
             Self::Mismatch { name, advertised, initial, .. } => {
-                let only = advertised.iter().filter(|url| !initial.contains(url)).cloned();
-                let only = join(&only.collect::<Vec<_>>());
-                write!(out, "--initial-advertise-peer-urls has {only} ")?;
+                let only_advertised =
+                    advertised.iter().filter(|url| !initial.contains(url)).cloned();
+                let only_advertised = join(&only_advertised.collect::<Vec<_>>());
+                write!(out, "--initial-advertise-peer-urls has {only_advertised} ")?;
                 // As in etcd, the message shows the expected value of `--initial-cluster`, not the value that was
                 // given.
-                let wanted = advertised.iter().map(|url| format!("{name}={url}"));
-                let wanted = wanted.collect::<Vec<_>>().join(",");
-                write!(out, "but missing from --initial-cluster={wanted}")
+                let suggestion = advertised.iter().map(|url| format!("{name}={url}"));
+                let suggestion = suggestion.collect::<Vec<_>>().join(",");
+                write!(out, "but missing from --initial-cluster={suggestion}")
             }
         }
     }

@@ -34,14 +34,14 @@ impl Page {
     /// Adds lines that are printed as they are.
     #[must_use]
     pub fn preformatted(self, lines: &str) -> Self {
-        let all = lines.lines().map(escaped).collect::<Vec<_>>().join("\n");
-        self.line(".PP\n.nf").line(&all).line(".fi")
+        let text = lines.lines().map(escaped).collect::<Vec<_>>().join("\n");
+        self.line(".PP\n.nf").line(&text).line(".fi")
     }
 
     /// Adds a term with its description below it.
     #[must_use]
-    pub fn entry(self, word: &str, meaning: &str) -> Self {
-        self.line(".TP").line(&format!("\\fB{}\\fR", escaped(word))).line(&escaped(meaning))
+    pub fn entry(self, word: &str, description: &str) -> Self {
+        self.line(".TP").line(&format!("\\fB{}\\fR", escaped(word))).line(&escaped(description))
     }
 
     /// The whole page.

@@ -59,8 +59,8 @@ impl Url {
             "unix" => Scheme::Unix,
             "unixs" => Scheme::Unixs,
             _ => {
-                let known = "URL scheme must be http, https, unix, or unixs";
-                return Err(UrlError(format!("{known}: {text}")));
+                let scheme_error = "URL scheme must be http, https, unix, or unixs";
+                return Err(UrlError(format!("{scheme_error}: {text}")));
             }
         };
         if !scheme.is_unix() {
@@ -72,8 +72,8 @@ impl Url {
                 return Err(UrlError(format!("URL must not contain a path: {text}")));
             }
         }
-        let normal = format!("{}:{}", parts.scheme, parts.after_scheme);
-        Ok(Self { text: normal, scheme, authority: parts.authority, path: parts.path })
+        let normalized = format!("{}:{}", parts.scheme, parts.after_scheme);
+        Ok(Self { text: normalized, scheme, authority: parts.authority, path: parts.path })
     }
 
     /// The URLs of a comma-separated list, sorted by their text, without duplicates.
@@ -237,13 +237,13 @@ fn parse_ip_literal(host: &str) -> Result<String, String> {
         let address = quote(&address.replacen("%25", "%", 1));
         format!("invalid host: ParseAddr({address}): {reason}")
     };
-    let (bare, zone) = match address.split_once("%25") {
+    let (ip_text, zone) = match address.split_once("%25") {
         Some((_, "")) => return Err(invalid("zone must be a non-empty string")),
-        Some((bare, zone)) => (bare, format!("%{zone}")),
+        Some((ip_text, zone)) => (ip_text, format!("%{zone}")),
         None => (address, String::new()),
     };
-    match bare.parse() {
-        Ok(IpAddr::V6(_)) => Ok(format!("[{bare}{zone}]{port}")),
+    match ip_text.parse() {
+        Ok(IpAddr::V6(_)) => Ok(format!("[{ip_text}{zone}]{port}")),
         Ok(IpAddr::V4(_)) => Err("invalid IP-literal".into()),
         Err(_) => Err(invalid("unable to parse IP")),
     }
@@ -267,7 +267,9 @@ fn check_characters(host: &str) -> Result<(), String> {
             || "-_.~!$&'()*+,;=:[]<>\"%".contains(character)
     };
     match host.chars().find(|character| !allowed(*character)) {
-        Some(bad) => Err(format!("invalid character {} in host name", quote(&bad.to_string()))),
+        Some(invalid) => {
+            Err(format!("invalid character {} in host name", quote(&invalid.to_string())))
+        }
         None => Ok(()),
     }
 }

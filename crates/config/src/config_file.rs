@@ -139,9 +139,9 @@ fn warn_of_unknown_keys(map: &Node, section: &str) {
     let Node::Map(entries) = map else { return };
     let parts = flags::all().filter_map(|flag| flag.yaml).map(section_and_name);
     let known: BTreeSet<&str> = parts
-        .filter_map(|(its_section, name)| match (section, its_section) {
-            _ if its_section.eq_ignore_ascii_case(section) => Some(name),
-            ("", _) => Some(its_section),
+        .filter_map(|(key_section, name)| match (section, key_section) {
+            _ if key_section.eq_ignore_ascii_case(section) => Some(name),
+            ("", _) => Some(key_section),
             _ => None,
         })
         .collect();
@@ -185,11 +185,11 @@ fn find<'a>(root: &'a Node, key: &'a str) -> Result<Option<&'a Node>, ConfigFile
     let mut nodes = vec![root];
     for (at, part) in key.split('.').enumerate() {
         if let Some(other) = nodes.iter().find(|node| !matches!(node, Node::Map(_))) {
-            let above = key.split('.').take(at).collect::<Vec<_>>().join(".");
-            return Err(wrong_kind(&above, "a map", other));
+            let parent_key = key.split('.').take(at).collect::<Vec<_>>().join(".");
+            return Err(wrong_kind(&parent_key, "a map", other));
         }
-        let below = nodes.into_iter().flat_map(|node| node.get_all(part));
-        nodes = below.filter(|node| **node != Node::Null).collect();
+        let children = nodes.into_iter().flat_map(|node| node.get_all(part));
+        nodes = children.filter(|node| **node != Node::Null).collect();
     }
     Ok(nodes.pop())
 }
@@ -211,13 +211,13 @@ fn parse_value(flag: &Flag, key: &str, node: &Node) -> Result<Option<Value>, Con
         },
         Kind::Unsigned => Value::Unsigned(integer(key, node, "a number from 0 on")?),
         Kind::Unsigned32 => {
-            let wanted = "a number from 0 to 4294967295";
-            Value::Unsigned(integer::<u32>(key, node, wanted)?.into())
+            let expected = "a number from 0 to 4294967295";
+            Value::Unsigned(integer::<u32>(key, node, expected)?.into())
         }
         Kind::Signed => Value::Signed(integer(key, node, "a whole number")?),
         Kind::Duration => {
-            let wanted = "a whole number of nanoseconds (600000000000 for ten minutes)";
-            Value::Duration(GoDuration(integer(key, node, wanted)?))
+            let expected = "a whole number of nanoseconds (600000000000 for ten minutes)";
+            Value::Duration(GoDuration(integer(key, node, expected)?))
         }
         Kind::Urls | Kind::Origins | Kind::Gates if text(key, node)?.is_empty() => {
             return Ok(None);
@@ -244,12 +244,16 @@ fn text<'a>(key: &str, node: &'a Node) -> Result<&'a str, ConfigFileError> {
     }
 }
 
-fn integer<T: FromStr>(key: &str, node: &Node, wanted: &'static str) -> Result<T, ConfigFileError> {
+fn integer<T: FromStr>(
+    key: &str,
+    node: &Node,
+    expected: &'static str,
+) -> Result<T, ConfigFileError> {
     let number = match node {
         Node::Number(number) => number.parse().ok(),
         _ => None,
     };
-    number.ok_or_else(|| wrong_kind(key, wanted, node))
+    number.ok_or_else(|| wrong_kind(key, expected, node))
 }
 
 fn list(key: &str, node: &Node) -> Result<Vec<String>, ConfigFileError> {
@@ -259,7 +263,7 @@ fn list(key: &str, node: &Node) -> Result<Vec<String>, ConfigFileError> {
     }
 }
 
-fn wrong_kind(key: &str, wanted: &'static str, node: &Node) -> ConfigFileError {
+fn wrong_kind(key: &str, expected: &'static str, node: &Node) -> ConfigFileError {
     let found = match node {
         Node::Number(number) => number.clone(),
         Node::Text(text) if text.len() <= 40 => {
@@ -267,5 +271,5 @@ fn wrong_kind(key: &str, wanted: &'static str, node: &Node) -> ConfigFileError {
         }
         other => other.kind().to_owned(),
     };
-    ConfigFileError::WrongKind { key: key.into(), wanted, found }
+    ConfigFileError::WrongKind { key: key.into(), wanted: expected, found }
 }

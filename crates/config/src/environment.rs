@@ -90,16 +90,16 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
 /// Returns the root password, if one is set. Unlike other variables, the password variables apply even with a config
 /// file, because ignoring them would leave the data unprotected.
 pub fn root_password(environment: &Environment) -> Option<RootPassword> {
-    let given = |name| environment.get(name).filter(|value| !value.is_empty());
+    let non_empty = |name| environment.get(name).filter(|value| !value.is_empty());
     // Strip a trailing newline or a byte order mark that an editor may have added. They are stripped from the variable
     // as well as from the file, because Kubernetes populates variables from files.
     let password = |text: &str| {
         text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']).to_owned().into()
     };
-    if let Some(text) = given(ROOT_PASSWORD) {
+    if let Some(text) = non_empty(ROOT_PASSWORD) {
         return Some(password(text));
     }
-    let path = given(ROOT_PASSWORD_FILE)?;
+    let path = non_empty(ROOT_PASSWORD_FILE)?;
     let bytes = std::fs::read(path).map_err(|error| go_values::io_reason(&error));
     Some(bytes.and_then(|bytes| Ok(crate::yaml::utf8(&bytes)?.into_owned())).map_or_else(
         |reason| {
@@ -176,7 +176,7 @@ fn use_base_gates(environment: &Environment, values: &mut Values) -> Result<(), 
     };
     let missing =
         values.gates().inherited_from(&FeatureGates::default().with(list).map_err(invalid)?);
-    let flag = flags::find("feature-gates").expect("a flag of the table");
+    let flag = flags::find("feature-gates").expect("the flag is in the flag table");
     use_variable(flag, BASE_GATES.to_owned(), missing, values)
 }
 
@@ -205,10 +205,10 @@ fn use_variable(
     if let Err(reason) = values.set(flag, &value, ValueOrigin::Given) {
         return Err(EnvironmentError::InvalidValue { variable, value, reason });
     }
-    let shown = if flag.is_secret() { "***" } else { &value };
+    let displayed = if flag.is_secret() { "***" } else { &value };
     info!(
         "variable-name" = variable,
-        "variable-value" = shown,
+        "variable-value" = displayed,
         "recognized and used environment variable"
     );
     Ok(())

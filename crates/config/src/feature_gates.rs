@@ -10,9 +10,9 @@ const GATES: &[Gate] = Gate::ALL;
 /// Which gates are on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FeatureGates {
-    on: [bool; GATES.len()],
+    enabled: [bool; GATES.len()],
     /// Whether each gate was set explicitly.
-    named: [bool; GATES.len()],
+    is_explicit: [bool; GATES.len()],
     /// Whether `AllAlpha` and `AllBeta` are set.
     stages: [bool; 2],
 }
@@ -20,8 +20,8 @@ pub struct FeatureGates {
 impl Default for FeatureGates {
     fn default() -> Self {
         Self {
-            on: std::array::from_fn(|at| GATES[at].is_on_by_default()),
-            named: [false; GATES.len()],
+            enabled: std::array::from_fn(|at| GATES[at].is_on_by_default()),
+            is_explicit: [false; GATES.len()],
             stages: [false; 2],
         }
     }
@@ -30,7 +30,7 @@ impl Default for FeatureGates {
 impl FeatureGates {
     /// Whether a gate is on.
     pub const fn is_on(&self, gate: Gate) -> bool {
-        self.on[gate as usize]
+        self.enabled[gate as usize]
     }
 
     /// Applies a list such as `LeaseCheckpoint=true,AllBeta=false`.
@@ -40,58 +40,65 @@ impl FeatureGates {
     /// # Errors
     /// [`ValueError`] with etcd's message for an unknown gate, a missing value or an invalid boolean.
     pub fn with(mut self, list: &str) -> Result<Self, ValueError> {
-        let mut single = Vec::new();
+        let mut explicit = Vec::new();
         for item in list.split(',').map(str::trim).filter(|item| !item.is_empty()) {
             let (name, value) = item
                 .split_once('=')
                 .ok_or_else(|| ValueError(format!("missing bool value for {item}")))?;
             let name = name.trim();
             let value = value.trim();
-            let on = parse_bool(value).map_err(|error| invalid_switch(name, value, error))?;
+            let enabled = parse_bool(value).map_err(|error| invalid_switch(name, value, error))?;
             match name {
-                "AllAlpha" => self.set_stage(false, on),
-                "AllBeta" => self.set_stage(true, on),
+                "AllAlpha" => self.set_stage(false, enabled),
+                "AllBeta" => self.set_stage(true, enabled),
                 _ => {
                     let at = GATES.iter().position(|gate| gate.name() == name);
                     let unknown = || ValueError(format!("unrecognized feature gate: {name}"));
-                    single.push((at.ok_or_else(unknown)?, on));
+                    explicit.push((at.ok_or_else(unknown)?, enabled));
                 }
             }
         }
-        for (at, on) in single {
-            self.on[at] = on;
-            self.named[at] = true;
+        for (at, enabled) in explicit {
+            self.enabled[at] = enabled;
+            self.is_explicit[at] = true;
         }
         Ok(self)
     }
 
     /// Returns the list of gates that are set explicitly in `base` but not in `self`.
     pub fn inherited_from(&self, base: &Self) -> String {
-        let missing = (0..GATES.len()).filter(|at| base.named[*at] && !self.named[*at]);
+        let missing = (0..GATES.len()).filter(|at| base.is_explicit[*at] && !self.is_explicit[*at]);
         missing
-            .map(|at| format!("{}={}", GATES[at].name(), base.on[at]))
+            .map(|at| format!("{}={}", GATES[at].name(), base.enabled[at]))
             .collect::<Vec<_>>()
             .join(",")
     }
 
     /// Returns the gates that differ from their defaults.
     pub fn changed(&self) -> impl Iterator<Item = (Gate, bool)> {
-        let on = self.on;
-        GATES.iter().copied().zip(on).filter(|(gate, on)| gate.is_on_by_default() != *on)
+        let enabled = self.enabled;
+        GATES
+            .iter()
+            .copied()
+            .zip(enabled)
+            .filter(|(gate, enabled)| gate.is_on_by_default() != *enabled)
     }
 
     /// Returns `(name, is_beta, is_on)` for `AllAlpha`, `AllBeta` and every gate.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, bool, bool)> {
         let stages = [("AllAlpha", false, self.stages[0]), ("AllBeta", true, self.stages[1])];
-        let gates = GATES.iter().zip(self.on).map(|(gate, on)| (gate.name(), gate.is_beta(), on));
+        let gates = GATES
+            .iter()
+            .zip(self.enabled)
+            .map(|(gate, enabled)| (gate.name(), gate.is_beta(), enabled));
         stages.into_iter().chain(gates)
     }
 
-    fn set_stage(&mut self, beta: bool, on: bool) {
-        self.stages[usize::from(beta)] = on;
-        for (gate, state) in GATES.iter().zip(&mut self.on) {
+    fn set_stage(&mut self, beta: bool, enabled: bool) {
+        self.stages[usize::from(beta)] = enabled;
+        for (gate, state) in GATES.iter().zip(&mut self.enabled) {
             if gate.is_of_etcd() && gate.is_beta() == beta {
-                *state = on;
+                *state = enabled;
             }
         }
     }
@@ -101,7 +108,7 @@ impl fmt::Display for FeatureGates {
     /// Formats the non-default gates as a list that [`FeatureGates::with`] accepts.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list: Vec<_> =
-            self.changed().map(|(gate, on)| format!("{}={on}", gate.name())).collect();
+            self.changed().map(|(gate, enabled)| format!("{}={enabled}", gate.name())).collect();
         formatter.write_str(&list.join(","))
     }
 }
@@ -119,8 +126,8 @@ mod tests {
     fn beta_gates_are_on_and_alpha_gates_off_but_for_the_check_of_compactions() {
         let gates = FeatureGates::default();
         for gate in GATES {
-            let on = gate.is_beta() || gate.name() == "CompactHashCheck";
-            assert_eq!(gates.is_on(*gate), on, "{}", gate.name());
+            let enabled = gate.is_beta() || gate.name() == "CompactHashCheck";
+            assert_eq!(gates.is_on(*gate), enabled, "{}", gate.name());
         }
         assert_eq!(gates.to_string(), "");
     }

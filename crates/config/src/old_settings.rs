@@ -44,7 +44,7 @@ impl ExistingData {
     pub fn detect(values: &Values) -> Self {
         let data_dir = match values.text("data-dir") {
             "" => PathBuf::from(format!("{}.etcd", values.text("name"))),
-            given => Path::new(given).to_owned(),
+            configured => Path::new(configured).to_owned(),
         };
         match Offline::is_store(&store_file(&data_dir)) {
             Ok(true) => Self::Etched,
@@ -64,12 +64,12 @@ pub type SettingCheck = fn(&str, &Values) -> Result<(), String>;
 pub fn translate(
     values: &mut Values,
     data: ExistingData,
-    trial: SettingCheck,
+    check: SettingCheck,
 ) -> Result<(), String> {
-    for (name, old, why) in OLD_VALUES {
+    for (name, old, reason) in OLD_VALUES {
         if values.text(name) == old {
             values.put(flag(name), default_value(flag(name)), ValueOrigin::Default);
-            warn!("{name}={old} is a setting of an older etcd; it has no effect: {why}");
+            warn!("{name}={old} is a setting of an older etcd; it has no effect: {reason}");
         }
     }
     // An empty mode is accepted only without a retention. With a retention, it is unclear whether the user wants
@@ -89,7 +89,7 @@ pub fn translate(
             } else {
                 // Suppress warnings during the trial validation, because startup logs the same warnings again.
                 let quiet = Dispatch::new(NoSubscriber::new());
-                dispatcher::with_default(&quiet, || apply_if_it_starts(&old, values, data, trial))
+                dispatcher::with_default(&quiet, || apply_if_valid(&old, values, data, check))
                     .unwrap_or_else(|reason| format!("it has no effect: {reason}"))
             };
         warn!("{} is a setting of an older etcd; {effect}", old.name);
@@ -101,22 +101,22 @@ pub fn translate(
 /// `proxy` value that it does not know, and rejects `discovery` combined with another source of members. Such settings
 /// can therefore only be unused leftovers.
 fn replaces_bootstrap(old: &OldSetting, values: &Values) -> bool {
-    let is_given = |name: &&str| values.is_set(name) && !values.text(name).is_empty();
+    let is_set = |name: &&str| values.is_set(name) && !values.text(name).is_empty();
     match old.successor {
         Successor::V2Proxy => matches!(old.text.as_str(), "on" | "readonly"),
         Successor::V2Discovery => {
-            !["initial-cluster", "discovery-srv", "discovery-token"].iter().any(is_given)
+            !["initial-cluster", "discovery-srv", "discovery-token"].iter().any(is_set)
         }
         _ => false,
     }
 }
 
 /// Like [`apply`], but fails and leaves `values` unchanged if the setting would cause a new startup error.
-fn apply_if_it_starts(
+fn apply_if_valid(
     old: &OldSetting,
     values: &mut Values,
     data: ExistingData,
-    trial: SettingCheck,
+    check: SettingCheck,
 ) -> Result<String, String> {
     let mut changed = values.clone();
     let effect = apply(old, &mut changed, data)?;
@@ -132,7 +132,7 @@ fn apply_if_it_starts(
         if new_flag.name == "max-learners" && changed.signed(new_flag.name) < 1 {
             return Err("it would allow no learner".to_owned());
         }
-        trial(new_flag.name, &changed)?;
+        check(new_flag.name, &changed)?;
     }
     *values = changed;
     Ok(effect)
@@ -151,14 +151,14 @@ fn validation_error(values: &Values) -> Option<String> {
 }
 
 fn flag(name: &str) -> &'static Flag {
-    flags::find(name).expect("a flag of the table")
+    flags::find(name).expect("the flag is in the flag table")
 }
 
 /// Applies an old setting to its replacement, and returns a description of the effect.
 fn apply(old: &OldSetting, values: &mut Values, data: ExistingData) -> Result<String, String> {
     let text = old.text.as_str();
     let is_on = || parse_bool(text).map_err(|_| format!("invalid boolean value {}", quote(text)));
-    let no_effect = |why: &str| Ok(format!("it has no effect: {why}"));
+    let no_effect = |reason: &str| Ok(format!("it has no effect: {reason}"));
     let (new_flag, text) = match old.successor {
         Successor::Flag(new_flag) => (new_flag, text),
         Successor::LogOutput if old.is_flag() => (flag("log-outputs"), text),
@@ -166,17 +166,17 @@ fn apply(old: &OldSetting, values: &mut Values, data: ExistingData) -> Result<St
         Successor::Debug if old.is_flag() && is_on()? => (flag("log-level"), "debug"),
         Successor::Debug => return no_effect("--log-level chooses the level"),
         Successor::Gate(gate) => {
-            let wanted = FeatureGates::default().with(&format!("{gate}={}", is_on()?));
+            let requested = FeatureGates::default().with(&format!("{gate}={}", is_on()?));
             return match values
                 .gates()
-                .inherited_from(&wanted.expect("a gate of the table"))
+                .inherited_from(&requested.expect("the feature gate is in the gate table"))
                 .as_str()
             {
                 "" => no_effect(&format!("the feature gate {gate} is set too")),
                 switch => set(values, flag("feature-gates"), switch),
             };
         }
-        Successor::NoEffect(why) => return no_effect(why),
+        Successor::NoEffect(reason) => return no_effect(reason),
         Successor::V2Api | Successor::V2Proxy
             if matches!(text, "" | "off") || is_on() == Ok(false) =>
         {

@@ -36,8 +36,8 @@ pub fn merge_sources(mut values: Values, environment: &Environment) -> Result<Va
         let from_file = config_file::load(path).map_err(SourceError::ConfigFile)?;
         // With a config file, other flags are silently ignored, as in etcd. Ignoring this gate is an error, because the
         // cluster version would then be raised, and would remain raised.
-        let holds = |values: &Values| values.gates().is_on(Gate::HoldClusterVersion);
-        if holds(&values) && !holds(&from_file) {
+        let holds_version = |values: &Values| values.gates().is_on(Gate::HoldClusterVersion);
+        if holds_version(&values) && !holds_version(&from_file) {
             return Err(SourceError::IgnoredHold);
         }
         info!(

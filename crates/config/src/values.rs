@@ -257,9 +257,9 @@ fn parse_stages(text: &str) -> Result<String, ValueError> {
 }
 
 fn position(name: &str) -> usize {
-    flags::all().position(|flag| flag.name == name).expect("a flag of the table")
+    flags::all().position(|flag| flag.name == name).expect("the flag is in the flag table")
 }
 
 fn wrong_kind(name: &str, value: &Value) -> ! {
-    unreachable!("the table and its reader disagree about {name}: {value:?}")
+    unreachable!("flag {name} was read as the wrong type: {value:?}")
 }

@@ -109,10 +109,10 @@ impl Node {
 
 /// Decodes `text` as UTF-16 if it starts with a UTF-16 byte order mark, and as UTF-8 otherwise.
 pub(crate) fn utf8(text: &[u8]) -> Result<Cow<'_, str>, String> {
-    let units = |of: fn([u8; 2]) -> u16| {
-        let (pairs, odd) = text[2..].as_chunks::<2>();
-        let units = char::decode_utf16(pairs.iter().copied().map(of));
-        let text = units.collect::<Result<String, _>>().ok().filter(|_| odd.is_empty());
+    let units = |from_bytes: fn([u8; 2]) -> u16| {
+        let (pairs, remainder) = text[2..].as_chunks::<2>();
+        let units = char::decode_utf16(pairs.iter().copied().map(from_bytes));
+        let text = units.collect::<Result<String, _>>().ok().filter(|_| remainder.is_empty());
         text.map(Cow::Owned).ok_or_else(|| "invalid UTF-16".to_owned())
     };
     match text {
@@ -229,23 +229,23 @@ fn size(node: &Node) -> usize {
 }
 
 /// Resolves a scalar. An untagged scalar is a string unless it is plain.
-fn scalar(text: String, tag: Option<&Tag>, plain: bool) -> Result<Node, String> {
+fn scalar(text: String, tag: Option<&Tag>, is_plain: bool) -> Result<Node, String> {
     let core = tag.map(|tag| if tag.is_yaml_core_schema() { tag.suffix.as_str() } else { "" });
     match core {
-        None if !plain => return Ok(Node::Text(text)),
+        None if !is_plain => return Ok(Node::Text(text)),
         Some("binary") => return Err("a value with the tag !!binary is no setting".into()),
         None | Some("bool" | "int" | "float" | "null" | "timestamp") => {}
         Some(_) => return Ok(Node::Text(text)),
     }
     let node = resolve(&text)?;
-    let fits = match (core, &node) {
+    let matches_tag = match (core, &node) {
         (Some("bool"), Node::Bool(_)) | (Some("float"), Node::Number(_)) => true,
         (Some("int"), Node::Number(number)) => !number.contains(['.', 'e']),
         (Some("null"), Node::Null) | (Some("timestamp"), Node::Text(_)) => true,
         (core, _) => core.is_none(),
     };
     let tag = core.unwrap_or_default();
-    if fits { Ok(node) } else { Err(format!("cannot decode `{text}` as a !!{tag}")) }
+    if matches_tag { Ok(node) } else { Err(format!("cannot decode `{text}` as a !!{tag}")) }
 }
 
 /// Resolves a plain scalar.
@@ -281,8 +281,8 @@ fn number(text: &str) -> Option<String> {
         return Some(number.to_string());
     }
     let number: f64 = is_decimal(&digits).then(|| digits.parse().ok()).flatten()?;
-    let plain = number == 0.0 || WITHOUT_EXPONENT.contains(&number.abs());
-    let written = if plain { number.to_string() } else { format!("{number:e}") };
+    let is_plain = number == 0.0 || WITHOUT_EXPONENT.contains(&number.abs());
+    let written = if is_plain { number.to_string() } else { format!("{number:e}") };
     Some(written).filter(|_| number.is_finite())
 }
 
@@ -294,11 +294,11 @@ fn is_decimal(text: &str) -> bool {
         None => (text, None),
     };
     let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
     let exponent = exponent.map(|text| text.strip_prefix(['+', '-']).unwrap_or(text));
-    digits(whole)
+    digits(integer)
         && digits(fraction)
-        && !(whole.is_empty() && fraction.is_empty())
+        && !(integer.is_empty() && fraction.is_empty())
         && exponent.is_none_or(|exponent| !exponent.is_empty() && digits(exponent))
 }
 
@@ -335,7 +335,7 @@ mod tests {
     }
 
     /// Documents that we accept, although etcd's library rejects or partly ignores them for no good reason.
-    const TAKEN: [&str; 4] = [
+    const ACCEPTED: [&str; 4] = [
         "name: a\n\u{feff}data-dir: b\n",
         "%YAML 1.2\n---\na: 5",
         r#"a: "\/x""#,
@@ -345,20 +345,20 @@ mod tests {
     /// Each line of the file contains a document and the result of parsing it with etcd's library.
     #[test]
     fn documents_mean_what_they_mean_to_etcd() {
-        let mut wrong = Vec::new();
+        let mut failures = Vec::new();
         for line in include_str!("../tests/yaml_facts.tsv").lines() {
             let (document, expected) = line.split_once('\t').unwrap();
             let document: String = serde_json::from_str(document).unwrap();
-            let is_right = match parse(&document) {
-                Ok(_) if TAKEN.contains(&document.as_str()) => true,
+            let is_correct = match parse(&document) {
+                Ok(_) if ACCEPTED.contains(&document.as_str()) => true,
                 Ok(node) => json(&node) == expected,
                 Err(_) => expected.starts_with("refused: "),
             };
-            if !is_right {
-                wrong.push((document.clone(), parse(&document), expected));
+            if !is_correct {
+                failures.push((document.clone(), parse(&document), expected));
             }
         }
-        assert!(wrong.is_empty(), "{wrong:#?}");
+        assert!(failures.is_empty(), "{failures:#?}");
     }
 
     #[test]
@@ -366,9 +366,9 @@ mod tests {
         let plain = "name: a\r\ndata-dir:\tb\r\n";
         let expected = map([("name", text("a")), ("data-dir", text("b"))]);
         let marked = format!("\u{feff}{plain}");
-        let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
-        for bytes in [plain.as_bytes(), marked.as_bytes(), &little, &big] {
+        let little_endian: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big_endian: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [plain.as_bytes(), marked.as_bytes(), &little_endian, &big_endian] {
             assert_eq!(parse(bytes), Ok(expected.clone()), "{bytes:?}");
         }
         assert!(parse(b"name: M\xfcnchen").is_err(), "Latin-1 is refused as by etcd");
@@ -379,11 +379,11 @@ mod tests {
     #[test]
     fn keys_are_found_whatever_their_case_and_the_last_one_counts() {
         let node = parse("Name: a\nname: b\nname: c\nDATA-DIR: d\non: e\n").unwrap();
-        let all = |key| node.get_all(key).cloned().collect::<Vec<_>>();
-        assert_eq!(all("name"), [text("a"), text("c")]);
-        assert_eq!(all("data-dir"), [text("d")]);
-        assert_eq!(all("true"), [text("e")]);
-        assert_eq!(all("wal-dir"), []);
+        let values_of = |key| node.get_all(key).cloned().collect::<Vec<_>>();
+        assert_eq!(values_of("name"), [text("a"), text("c")]);
+        assert_eq!(values_of("data-dir"), [text("d")]);
+        assert_eq!(values_of("true"), [text("e")]);
+        assert_eq!(values_of("wal-dir"), []);
     }
 
     #[test]

@@ -79,21 +79,25 @@ fn parse(bytes: &[u8]) -> io::Result<Option<Request>> {
 /// The status and the body of the response.
 fn respond(request: &Request, settings: &mut Settings) -> (&'static str, String) {
     let Request { method, name, body } = request;
-    let changed = |result: Result<(), Error>| match result {
+    let update_response = |result: Result<(), Error>| match result {
         Ok(()) => ("204 No Content", String::new()),
         Err(error) => ("400 Bad Request", format!("{error}\n")),
     };
-    let found = |result: Result<String, Error>| match result {
+    let lookup_response = |result: Result<String, Error>| match result {
         Ok(text) => ("200 OK", text),
         Err(error) => ("404 Not Found", format!("{error}\n")),
     };
     match (method.as_str(), name.strip_suffix("/count")) {
-        ("PUT", _) if name == "failpoints" => changed(settings.set_all(body)),
-        ("PUT", _) => changed(settings.set(name, body)),
-        ("DELETE", _) => changed(settings.remove(name)),
-        ("GET", _) if name.is_empty() => found(Ok(settings.list())),
-        ("GET", Some(name)) => found(settings.terms(name).map(|terms| terms.count.to_string())),
-        ("GET", None) => found(settings.terms(name).map(|terms| format!("{}\n", terms.text))),
+        ("PUT", _) if name == "failpoints" => update_response(settings.set_all(body)),
+        ("PUT", _) => update_response(settings.set(name, body)),
+        ("DELETE", _) => update_response(settings.remove(name)),
+        ("GET", _) if name.is_empty() => lookup_response(Ok(settings.list())),
+        ("GET", Some(name)) => {
+            lookup_response(settings.terms(name).map(|terms| terms.count.to_string()))
+        }
+        ("GET", None) => {
+            lookup_response(settings.terms(name).map(|terms| format!("{}\n", terms.text)))
+        }
         _ => ("405 Method Not Allowed", String::new()),
     }
 }
@@ -105,7 +109,7 @@ mod tests {
     use crate::terms::Action;
 
     /// The status code and the body of the response to a request.
-    fn ask(registry: &Registry, method: &str, path: &str, body: &str) -> (u16, String) {
+    fn send_request(registry: &Registry, method: &str, path: &str, body: &str) -> (u16, String) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         write!(client, "{method} {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len())
@@ -119,12 +123,18 @@ mod tests {
     #[test]
     fn a_failpoint_is_set_counted_and_removed() {
         let registry = Registry::new();
-        assert_eq!(ask(&registry, "PUT", "/beforeCommit", "panic").0, 204);
+        assert_eq!(send_request(&registry, "PUT", "/beforeCommit", "panic").0, 204);
         assert_eq!(registry.lock().next_action(Failpoint::BeforeCommit), Some(Action::Panic));
         assert_eq!(registry.lock().next_action(Failpoint::AfterCommit), None);
-        assert_eq!(ask(&registry, "GET", "/beforeCommit", ""), (200, "panic\n".to_owned()));
-        assert_eq!(ask(&registry, "GET", "/beforeCommit/count", ""), (200, "1".to_owned()));
-        assert_eq!(ask(&registry, "DELETE", "/beforeCommit", "").0, 204);
+        assert_eq!(
+            send_request(&registry, "GET", "/beforeCommit", ""),
+            (200, "panic\n".to_owned())
+        );
+        assert_eq!(
+            send_request(&registry, "GET", "/beforeCommit/count", ""),
+            (200, "1".to_owned())
+        );
+        assert_eq!(send_request(&registry, "DELETE", "/beforeCommit", "").0, 204);
         assert_eq!(registry.lock().next_action(Failpoint::BeforeCommit), None);
     }
 
@@ -132,10 +142,10 @@ mod tests {
     fn the_list_has_all_failpoints_with_their_terms() {
         let registry = Registry::new();
         assert_eq!(
-            ask(&registry, "PUT", "/failpoints", "afterCommit=off;walAfterSync=print").0,
+            send_request(&registry, "PUT", "/failpoints", "afterCommit=off;walAfterSync=print").0,
             204
         );
-        let (_, list) = ask(&registry, "GET", "/", "");
+        let (_, list) = send_request(&registry, "GET", "/", "");
         assert!(list.starts_with("afterCommit=off\nafterStartDBTxn=\n"), "{list}");
         assert!(list.contains("\nwalAfterSync=print\n"), "{list}");
         assert_eq!(list.lines().count(), Failpoint::ALL.len());
@@ -145,9 +155,9 @@ mod tests {
     fn an_unknown_name_and_invalid_terms_are_refused() {
         let registry = Registry::new();
         let unknown = (400, "failpoint \"nowhere\" does not exist\n".to_owned());
-        assert_eq!(ask(&registry, "PUT", "/nowhere", "panic"), unknown);
-        assert_eq!(ask(&registry, "PUT", "/beforeCommit", "explode").0, 400);
-        assert_eq!(ask(&registry, "GET", "/beforeCommit", "").0, 404);
-        assert_eq!(ask(&registry, "POST", "/beforeCommit", "").0, 405);
+        assert_eq!(send_request(&registry, "PUT", "/nowhere", "panic"), unknown);
+        assert_eq!(send_request(&registry, "PUT", "/beforeCommit", "explode").0, 400);
+        assert_eq!(send_request(&registry, "GET", "/beforeCommit", "").0, 404);
+        assert_eq!(send_request(&registry, "POST", "/beforeCommit", "").0, 405);
     }
 }

@@ -64,11 +64,11 @@ pub fn start() -> Result<(), Error> {
         REGISTRY.lock().set_all(&list)?;
     }
     let Some(address) = variable("GOFAIL_HTTP") else { return Ok(()) };
-    let served = TcpListener::bind(&address).and_then(|listener| {
+    let started = TcpListener::bind(&address).and_then(|listener| {
         let thread = std::thread::Builder::new().name("failpoints".to_owned());
         thread.spawn(move || http::serve(&listener, &REGISTRY))
     });
-    served.map(drop).map_err(|source| Error::Listen { address, source })
+    started.map(drop).map_err(|source| Error::Listen { address, source })
 }
 
 /// Performs the action configured for this failpoint. The thread may sleep, or the process may exit.
@@ -83,10 +83,10 @@ pub fn hit(failpoint: Failpoint) {
 #[inline]
 #[must_use]
 pub fn hit_without_sleeping(failpoint: Failpoint) -> Option<Duration> {
-    if IS_ENABLED { act(failpoint) } else { None }
+    if IS_ENABLED { evaluate(failpoint) } else { None }
 }
 
-fn act(failpoint: Failpoint) -> Option<Duration> {
+fn evaluate(failpoint: Failpoint) -> Option<Duration> {
     // Hold the lock until the process exits, so that a request that sets a failpoint receives its whole response first.
     let mut settings = REGISTRY.lock();
     match settings.next_action(failpoint)? {

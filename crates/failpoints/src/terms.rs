@@ -48,8 +48,9 @@ impl Terms {
 
     /// Returns the action for one hit, or `None` if no term matches.
     pub(crate) fn next_action(&mut self) -> Option<Action> {
-        let holds = |term: &mut Term| term.conditions.iter_mut().all(Condition::evaluate);
-        let action = self.terms.iter_mut().find_map(|term| holds(term).then_some(term.action))?;
+        let is_triggered = |term: &mut Term| term.conditions.iter_mut().all(Condition::evaluate);
+        let action =
+            self.terms.iter_mut().find_map(|term| is_triggered(term).then_some(term.action))?;
         self.count += 1;
         Some(action)
     }
@@ -86,8 +87,8 @@ impl Condition {
     fn evaluate(&mut self) -> bool {
         match self {
             Self::Count(0) => false,
-            Self::Count(left) => {
-                *left -= 1;
+            Self::Count(remaining) => {
+                *remaining -= 1;
                 true
             }
             // Each `RandomState` has different keys, so the hash is random.
@@ -135,9 +136,9 @@ mod tests {
 
     #[test]
     fn a_percentage_holds_in_about_that_part_of_the_hits() {
-        let held = |text| actions(text, 10_000).into_iter().flatten().count();
-        assert_eq!((held("0.0%off"), held("100.0%off")), (0, 10_000));
-        assert!((2000..3000).contains(&held("25.0%off")));
+        let trigger_count = |text| actions(text, 10_000).into_iter().flatten().count();
+        assert_eq!((trigger_count("0.0%off"), trigger_count("100.0%off")), (0, 10_000));
+        assert!((2000..3000).contains(&trigger_count("25.0%off")));
     }
 
     #[test]

@@ -27,7 +27,9 @@ pub(crate) fn prepare(
     let mut text = "# One word in each line.\n".to_owned();
     for word in words.iter().filter(|word| !word.is_empty()) {
         text.push('"');
-        word.iter().for_each(|byte| write!(text, "\\x{byte:02x}").expect("a string grows"));
+        word.iter().for_each(|byte| {
+            write!(text, "\\x{byte:02x}").expect("writing to a String cannot fail")
+        });
         text.push_str("\"\n");
     }
     std::fs::write(&dictionary, text)?;
@@ -59,8 +61,11 @@ pub(crate) fn run(arguments: Vec<String>, mut check: &mut dyn FnMut(&[u8])) {
 
     type Callback = extern "C" fn(*const u8, usize) -> c_int;
     unsafe extern "C" {
-        fn LLVMFuzzerRunDriver(count: &mut c_int, all: &mut *mut *mut c_char, _: Callback)
-        -> c_int;
+        fn LLVMFuzzerRunDriver(
+            count: &mut c_int,
+            argv: &mut *mut *mut c_char,
+            _: Callback,
+        ) -> c_int;
     }
     thread_local!(static CHECK: Cell<*mut ()> = const { Cell::new(std::ptr::null_mut()) });
     extern "C" fn callback(data: *const u8, length: usize) -> c_int {
@@ -74,11 +79,12 @@ pub(crate) fn run(arguments: Vec<String>, mut check: &mut dyn FnMut(&[u8])) {
     }
 
     CHECK.set((&raw mut check).cast());
-    let for_c = |argument| CString::new(argument).expect("no zero byte").into_raw();
-    let mut all: Vec<_> = arguments.into_iter().map(for_c).collect();
-    let mut count = all.len() as c_int;
-    all.push(std::ptr::null_mut());
+    let to_c_string =
+        |argument| CString::new(argument).expect("the argument contains no NUL byte").into_raw();
+    let mut argv: Vec<_> = arguments.into_iter().map(to_c_string).collect();
+    let mut count = argv.len() as c_int;
+    argv.push(std::ptr::null_mut());
     // SAFETY: The arguments have the form of C's `argc` and `argv`, and they are never freed.
-    let status = unsafe { LLVMFuzzerRunDriver(&mut count, &mut all.as_mut_ptr(), callback) };
+    let status = unsafe { LLVMFuzzerRunDriver(&mut count, &mut argv.as_mut_ptr(), callback) };
     assert_eq!(status, 0, "libFuzzer has failed");
 }

@@ -78,9 +78,9 @@ fn random_position(input: &[u8], rng: &mut Rng) -> usize {
 /// Returns a random range of `input`, which is occasionally longer than `PIECE_MAX`.
 fn random_range(input: &[u8], rng: &mut Rng) -> std::ops::Range<usize> {
     let from = random_position(input, rng);
-    let left = input.len() - from;
-    let most = if rng.below(8) == 0 { left } else { left.min(PIECE_MAX) };
-    from..from + rng.below(most + 1)
+    let remaining = input.len() - from;
+    let max = if rng.below(8) == 0 { remaining } else { remaining.min(PIECE_MAX) };
+    from..from + rng.below(max + 1)
 }
 
 fn flip_bit(input: &mut [u8], rng: &mut Rng) {
@@ -115,8 +115,8 @@ fn copy_within(input: &mut Vec<u8>, rng: &mut Rng) {
 fn repeat(input: &mut Vec<u8>, rng: &mut Rng) {
     let piece = random_range(input, rng);
     let at = piece.end;
-    let most = if rng.below(16) == 0 { 512 } else { 8 };
-    let times = 1 + rng.below(most);
+    let max = if rng.below(16) == 0 { 512 } else { 8 };
+    let times = 1 + rng.below(max);
     let copies = input[piece].repeat(times);
     input.splice(at..at, copies);
 }

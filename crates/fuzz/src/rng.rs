@@ -15,8 +15,8 @@ impl Rng {
     /// Creates a generator for one test run. The seed is `ETCHED_SEED`, or 1 by default. The seed is written directly
     /// to standard error, because the captured output of a test is lost when the process dies.
     pub fn for_test(test: &str) -> Self {
-        let given = std::env::var("ETCHED_SEED").ok().and_then(|text| text.parse().ok());
-        let seed = given.unwrap_or(1);
+        let seed_override = std::env::var("ETCHED_SEED").ok().and_then(|text| text.parse().ok());
+        let seed = seed_override.unwrap_or(1);
         let _ = writeln!(std::io::stderr(), "{test}: ETCHED_SEED={seed}");
         Self::new(seed)
     }
@@ -40,14 +40,14 @@ impl Rng {
         self.next_u64() % bound
     }
 
-    /// Returns a reference to a random element of `all`, which must not be empty.
-    pub fn one_of<'a, T>(&mut self, all: &'a [T]) -> &'a T {
-        &all[self.below(all.len())]
+    /// Returns a reference to a random element of `items`, which must not be empty.
+    pub fn one_of<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len())]
     }
 
-    /// Returns a copy of a random element of `all`, which must not be empty.
-    pub fn pick<T: Copy>(&mut self, all: &[T]) -> T {
-        *self.one_of(all)
+    /// Returns a copy of a random element of `items`, which must not be empty.
+    pub fn pick<T: Copy>(&mut self, items: &[T]) -> T {
+        *self.one_of(items)
     }
 
     /// Returns true with a probability of `percent` percent.

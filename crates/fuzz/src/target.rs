@@ -108,27 +108,30 @@ impl Target {
             let arguments =
                 libfuzzer::prepare(directory.as_ref(), &pool, &self.words, self.bytes_max, time);
             let mut check = |input: &[u8]| _ = self.run_input(input, &mut check, &watch);
-            return libfuzzer::run(arguments.expect("a folder for libFuzzer"), &mut check);
+            return libfuzzer::run(
+                arguments.expect("libFuzzer's directory is writable"),
+                &mut check,
+            );
         }
-        let kept = pool.len();
-        let mut known = HashSet::new();
+        let seed_count = pool.len();
+        let mut seen_outcomes = HashSet::new();
         let mut inputs = pool.len();
-        let began = Instant::now();
+        let started_at = Instant::now();
         let time = time();
-        while time.map_or(inputs < kept + self.inputs, |time| began.elapsed() < time) {
+        while time.map_or(inputs < seed_count + self.inputs, |time| started_at.elapsed() < time) {
             let mut input = rng.one_of(&pool).clone();
             mutate(&mut input, &pool, &self.words, self.bytes_max, &mut rng);
             inputs += 1;
-            if known.insert(self.run_input(&input, &mut check, &watch)) {
-                if pool.len() < kept + POOL_MAX {
+            if seen_outcomes.insert(self.run_input(&input, &mut check, &watch)) {
+                if pool.len() < seed_count + POOL_MAX {
                     pool.push(input);
                 } else {
-                    pool[kept + rng.below(POOL_MAX)] = input;
+                    pool[seed_count + rng.below(POOL_MAX)] = input;
                 }
             }
         }
         drop(guard);
-        println!("{}: {inputs} inputs, {} outcomes", self.name, known.len());
+        println!("{}: {inputs} inputs, {} outcomes", self.name, seen_outcomes.len());
     }
 
     fn corpus(&self) -> Vec<Vec<u8>> {
@@ -152,10 +155,10 @@ impl Target {
             resume_unwind(panic)
         });
         let (base, factor) = self.memory;
-        let most = base + factor * input.len() as u64;
+        let max_bytes = base + factor * input.len() as u64;
         assert!(
-            peak <= most,
-            "{}: {} bytes made it hold {peak}, more than {most}, see {}",
+            peak <= max_bytes,
+            "{}: an input of {} bytes allocated {peak} bytes, more than {max_bytes}, see {}",
             self.name,
             input.len(),
             save_failing_input(self.name, input)
@@ -167,8 +170,8 @@ impl Target {
 /// Hashes a message that describes an outcome. Only the letters before the first quotation mark affect the hash.
 pub fn outcome(text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
-    let plain = text.chars().take_while(|letter| !matches!(letter, '"' | '\'' | '`'));
-    for letter in plain.filter(|letter| letter.is_alphabetic()).take(OUTCOME_LETTERS) {
+    let prefix = text.chars().take_while(|letter| !matches!(letter, '"' | '\'' | '`'));
+    for letter in prefix.filter(|letter| letter.is_alphabetic()).take(OUTCOME_LETTERS) {
         letter.hash(&mut hasher);
     }
     hasher.finish()
@@ -182,8 +185,8 @@ pub fn shape(numbers: &[usize]) -> u64 {
 }
 
 fn time() -> Option<Duration> {
-    let given = std::env::var("ETCHED_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
-    given.map(Duration::from_secs)
+    let seconds = std::env::var("ETCHED_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
+    seconds.map(Duration::from_secs)
 }
 
 /// Saves a failing input, and returns its path.
@@ -211,8 +214,8 @@ struct Watchdog {
 #[derive(Debug, Default)]
 struct Running {
     input: Vec<u8>,
-    began: Option<Instant>,
-    is_over: bool,
+    started_at: Option<Instant>,
+    is_finished: bool,
 }
 
 impl Watchdog {
@@ -228,11 +231,11 @@ impl Watchdog {
         let mut running = self.running();
         running.input.clear();
         running.input.extend_from_slice(input);
-        running.began = Some(Instant::now());
+        running.started_at = Some(Instant::now());
     }
 
     fn end(&self) {
-        self.running().began = None;
+        self.running().started_at = None;
     }
 
     fn start(&self) -> WatchdogGuard {
@@ -242,12 +245,12 @@ impl Watchdog {
 
     fn monitor(&self) {
         let mut running = self.running();
-        while !running.is_over {
+        while !running.is_finished {
             let waited = self.shared.1.wait_timeout(running, Duration::from_secs(1));
             running = waited.unwrap_or_else(PoisonError::into_inner).0;
-            if running.began.is_some_and(|began| began.elapsed() > INPUT_TIMEOUT) {
-                let place = save_failing_input(self.name, &running.input);
-                let _ = writeln!(std::io::stderr(), "{}: does not end, see {place}", self.name);
+            if running.started_at.is_some_and(|started_at| started_at.elapsed() > INPUT_TIMEOUT) {
+                let path = save_failing_input(self.name, &running.input);
+                let _ = writeln!(std::io::stderr(), "{}: does not end, see {path}", self.name);
                 std::process::abort();
             }
         }
@@ -259,7 +262,7 @@ struct WatchdogGuard(Watchdog, Option<std::thread::JoinHandle<()>>);
 
 impl Drop for WatchdogGuard {
     fn drop(&mut self) {
-        self.0.running().is_over = true;
+        self.0.running().is_finished = true;
         self.0.shared.1.notify_all();
         if let Some(thread) = self.1.take() {
             let _ = thread.join();
@@ -285,13 +288,13 @@ mod tests {
 
     #[test]
     fn a_panic_behind_a_word_is_found_and_its_input_kept() {
-        let found = failure(|| {
+        let message = failure(|| {
             target("self-panic").run(|input| {
                 assert!(!input.windows(6).any(|part| part == b"needle"), "found it");
                 shape(&[input.len()])
             });
         });
-        assert_eq!(found, "found it");
+        assert_eq!(message, "found it");
         let directory =
             std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
         let directory = directory.join("fuzz/self-panic");
@@ -301,13 +304,13 @@ mod tests {
 
     #[test]
     fn memory_out_of_proportion_is_found() {
-        let found = failure(|| {
+        let message = failure(|| {
             target("self-memory").memory(1000, 10).run(|input| {
                 drop(black_box(vec![0_u8; input.len() * input.len()]));
                 0
             });
         });
-        assert!(found.contains("bytes made it hold"), "{found}");
+        assert!(message.contains("bytes allocated"), "{message}");
         let directory =
             std::env::var_os("CARGO_TARGET_DIR").map_or("../../target".into(), PathBuf::from);
         std::fs::remove_dir_all(directory.join("fuzz/self-memory")).unwrap();

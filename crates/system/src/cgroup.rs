@@ -18,8 +18,8 @@ pub(crate) fn memory_limit(root: &Path) -> Option<usize> {
         let top = root.join(mount.point.strip_prefix("/").ok()?);
         // A container often sees only its own cgroup, whose path may not start with the mount's root. In that case, use
         // the top of the mount.
-        let below = mount.group_in(&groups)?.strip_prefix(&mount.root).unwrap_or(Path::new(""));
-        below.ancestors().filter_map(|group| mount.limit_in(&top.join(group))).min()
+        let relative = mount.group_in(&groups)?.strip_prefix(&mount.root).unwrap_or(Path::new(""));
+        relative.ancestors().filter_map(|group| mount.limit_in(&top.join(group))).min()
     });
     limits.min().and_then(|bytes| usize::try_from(bytes).ok())
 }
@@ -39,14 +39,14 @@ struct Mount {
 
 impl Mount {
     fn parse(line: &str) -> Option<Self> {
-        let (place, kind) = line.split_once(" - ")?;
+        let (mount_fields, kind) = line.split_once(" - ")?;
         let mut kind = kind.split(' ');
         let is_version_2 = match (kind.next()?, kind.nth(1)?) {
             ("cgroup2", _) => true,
             ("cgroup", options) if has_memory(options) => false,
             _ => return None,
         };
-        let mut paths = place.split(' ').skip(3).map(unescape);
+        let mut paths = mount_fields.split(' ').skip(3).map(unescape);
         Some(Self { is_version_2, root: paths.next()?, point: paths.next()? })
     }
 
@@ -54,9 +54,9 @@ impl Mount {
     fn group_in<'a>(&self, groups: &'a str) -> Option<&'a Path> {
         groups.lines().find_map(|line| {
             let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-            let fits =
+            let is_match =
                 if self.is_version_2 { controllers.is_empty() } else { has_memory(controllers) };
-            fits.then_some(Path::new(group))
+            is_match.then_some(Path::new(group))
         })
     }
 
@@ -140,11 +140,11 @@ pub(crate) mod tests {
     #[test]
     fn the_limit_of_a_hidden_parent_of_version_1_counts() {
         let mount = "35 30 0:31 /task/app /sys/fs/cgroup rw - cgroup cgroup rw,memory";
-        let none = "9223372036854771712";
-        for (inherited, found) in [("400", Some(400)), (none, None)] {
+        let unlimited = "9223372036854771712";
+        for (inherited, expected) in [("400", Some(400)), (unlimited, None)] {
             let stat = format!("hierarchical_memsw_limit 9\nhierarchical_memory_limit {inherited}");
-            let files = [("memory.limit_in_bytes", none), ("memory.stat", &stat)];
-            assert_eq!(memory_limit(system("4:memory:/task/app", mount, &files).path()), found);
+            let files = [("memory.limit_in_bytes", unlimited), ("memory.stat", &stat)];
+            assert_eq!(memory_limit(system("4:memory:/task/app", mount, &files).path()), expected);
         }
     }
 

@@ -136,9 +136,9 @@ impl Budgets {
 }
 
 impl Limits {
-    /// Returns the budgets for a member in this process. `own` is an optional per-member limit in bytes.
-    pub fn budgets(&self, own: Option<usize>) -> Budgets {
-        let lowest = |limit: Option<usize>| own.into_iter().chain(limit).min();
+    /// Returns the budgets for a member in this process. `member_limit` is an optional per-member limit in bytes.
+    pub fn budgets(&self, member_limit: Option<usize>) -> Budgets {
+        let lowest = |limit: Option<usize>| member_limit.into_iter().chain(limit).min();
         Budgets {
             hard_limit: lowest(self.cgroup_memory),
             ..Budgets::for_limit(lowest(self.memory.map(|limit| limit.value)))
@@ -196,31 +196,31 @@ mod tests {
     fn limits(cgroup: &str, variables: &[(&str, &str)]) -> Limits {
         let root = cgroup::tests::version_2(cgroup);
         let variable = |name: &str| {
-            variables.iter().find(|(known, _)| *known == name).map(|(_, text)| (*text).to_owned())
+            variables.iter().find(|(key, _)| *key == name).map(|(_, text)| (*text).to_owned())
         };
         Limits::read(root.path(), 8, variable)
     }
 
     #[test]
     fn the_lower_limit_counts() {
-        let memory = |cgroup, go| limits(cgroup, &[("GOMEMLIMIT", go)]).memory;
+        let memory = |cgroup, go_value| limits(cgroup, &[("GOMEMLIMIT", go_value)]).memory;
         assert_eq!(memory("max", ""), None);
         assert_eq!(memory("2048", "1KiB"), Some(Limit { value: 1024, source: "GOMEMLIMIT" }));
         assert_eq!(memory("2048", "1MiB"), Some(Limit { value: 2048, source: "cgroup" }));
-        let cores = |go| limits("max", &[("GOMAXPROCS", go)]).cores.value;
+        let cores = |go_value| limits("max", &[("GOMAXPROCS", go_value)]).cores.value;
         assert_eq!([cores(""), cores("3"), cores("64")], [8, 3, 8]);
     }
 
     #[test]
     fn gomemlimit_sizes_the_budgets_but_is_no_hard_limit() {
-        for (cgroup, own, limit, hard_limit) in [
+        for (cgroup, member_limit, limit, hard_limit) in [
             ("max", None, 1024, None),
             ("4096", None, 1024, Some(4096)),
             ("4096", Some(2048), 1024, Some(2048)),
             ("512", Some(2048), 512, Some(512)),
             ("max", Some(512), 512, Some(512)),
         ] {
-            let budgets = limits(cgroup, &[("GOMEMLIMIT", "1KiB")]).budgets(own);
+            let budgets = limits(cgroup, &[("GOMEMLIMIT", "1KiB")]).budgets(member_limit);
             assert_eq!((budgets.limit, budgets.hard_limit), (Some(limit), hard_limit));
         }
     }

@@ -87,8 +87,8 @@ fn file_id(file: &Metadata) -> (u64, u64) {
 impl Pin {
     /// `changed` is the directory that is about to change. An I/O error is no proof of a displacement.
     fn displaced(&self, changed: Option<&Path>) -> Option<Displaced> {
-        let found = match self.path.metadata() {
-            Ok(found) => file_id(&found),
+        let current_id = match self.path.metadata() {
+            Ok(metadata) => file_id(&metadata),
             Err(error) => {
                 let is_needed = match self.target {
                     Target::Directory(_) => true,
@@ -101,8 +101,10 @@ impl Pin {
         };
         let is_same = match &self.target {
             // Ask each time, because an overlay file system can renumber a directory at its first change.
-            Target::Directory(open) => open.metadata().is_ok_and(|open| file_id(&open) == found),
-            Target::File(id) => *id == found,
+            Target::Directory(open) => {
+                open.metadata().is_ok_and(|open| file_id(&open) == current_id)
+            }
+            Target::File(id) => *id == current_id,
             Target::Nothing => false,
         };
         (!is_same).then(|| Displaced::Replaced(self.path.clone()))
@@ -140,7 +142,7 @@ impl PinnedPaths {
 
     fn add(&self, path: &Path, is_newest: bool) {
         let target = match path.metadata() {
-            Ok(found) if found.is_dir() => File::open(path).map(Target::Directory),
+            Ok(metadata) if metadata.is_dir() => File::open(path).map(Target::Directory),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Target::Nothing),
             found => found.map(|found| Target::File(file_id(&found))),
         };
@@ -163,15 +165,15 @@ impl PinnedPaths {
         let pins = self.0.lock().clone();
         // Another thread may have lifted the pin in the meantime, to change the path itself.
         let is_current = |pin| self.0.lock().iter().any(|current| Arc::ptr_eq(current, pin));
-        let found =
+        let displaced =
             pins.iter().find_map(|pin| pin.displaced(directory).filter(|_| is_current(pin)));
-        found.map_or(Ok(()), Err)
+        displaced.map_or(Ok(()), Err)
     }
 
     fn directory(&self, path: &Path) -> Option<Arc<Pin>> {
-        let is_wanted =
+        let is_match =
             |pin: &&Arc<Pin>| pin.path == path && matches!(pin.target, Target::Directory(_));
-        self.0.lock().iter().find(is_wanted).cloned()
+        self.0.lock().iter().find(is_match).cloned()
     }
 
     fn locate<'p>(&self, path: &'p Path) -> io::Result<Location<'p>> {
@@ -188,9 +190,9 @@ impl PinnedPaths {
         is_affected: impl Fn(&Pin) -> bool,
         change: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
-        let lifted: Vec<_> = self.0.lock().extract_if(.., |pin| is_affected(pin)).collect();
+        let removed: Vec<_> = self.0.lock().extract_if(.., |pin| is_affected(pin)).collect();
         let result = change();
-        for pin in lifted {
+        for pin in removed {
             self.add(&pin.path, pin.is_newest);
         }
         result
@@ -334,12 +336,12 @@ mod tests {
     #[test]
     fn own_changes_a_deleted_file_and_a_directory_that_returns_are_no_replacement() {
         let root = tempfile::tempdir().unwrap();
-        let [data, away] = ["data", "away"].map(|name| root.path().join(name));
+        let [data, moved] = ["data", "away"].map(|name| root.path().join(name));
         let pins = pinned(&data);
         pins.rename(&data.join("other"), &data.join("db")).unwrap();
-        fs::rename(&data, &away).unwrap();
+        fs::rename(&data, &moved).unwrap();
         assert_eq!(pins.check(), Err(Displaced::Missing(data.clone())));
-        std::os::unix::fs::symlink(&away, &data).unwrap();
+        std::os::unix::fs::symlink(&moved, &data).unwrap();
         assert_eq!(pins.check(), Ok(()));
         fs::remove_file(data.join("db")).unwrap();
         pins.create_unnamed(&data.join("new")).unwrap();

@@ -16,7 +16,7 @@ const CAP_SYS_RESOURCE: u64 = 1 << 24;
 const INTERNAL_BLOCKS_MAX: u64 = 4096;
 /// Divisor for estimating ext4's internal blocks. It is below 50 because the reported size excludes the journal and
 /// inodes.
-const INTERNAL_PART: u64 = 40;
+const INTERNAL_BLOCKS_DIVISOR: u64 = 40;
 
 /// For each device that holds a data directory or WAL, whether this process may use its reserved blocks.
 static DEVICES: Mutex<BTreeMap<u64, bool>> = Mutex::new(BTreeMap::new());
@@ -36,7 +36,7 @@ impl Blocks {
     /// Returns the number of blocks that this process can use in `directory`, which must be on this volume.
     pub fn usable_in(self, directory: &Path) -> u64 {
         let with_reserve =
-            self.free.saturating_sub(INTERNAL_BLOCKS_MAX.min(self.total / INTERNAL_PART));
+            self.free.saturating_sub(INTERNAL_BLOCKS_MAX.min(self.total / INTERNAL_BLOCKS_DIVISOR));
         if with_reserve > self.available && gets_reserve(directory) {
             with_reserve
         } else {
@@ -83,7 +83,7 @@ fn is_privileged(options: &str, status: &str, uid_map: &str) -> bool {
     let group = option("resgid=").filter(|group| *group != "0");
     // The fourth ID is the file system UID or GID.
     field("Uid:").nth(3) == option("resuid=").or(Some("0"))
-        || field("Gid:").skip(3).chain(field("Groups:")).any(|own| Some(own) == group)
+        || field("Gid:").skip(3).chain(field("Groups:")).any(|gid| Some(gid) == group)
         || capabilities.is_some_and(|bits| bits & CAP_SYS_RESOURCE != 0)
 }
 
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn other_file_systems_have_no_reserve() {
         let mounts = "1 0 259:300 / / rw shared:1 - ext4 /dev/a rw,resuid=7\n2 1 8:1 / /b rw - btrfs /dev/b rw\n";
-        let found = [0x11_032c, 0x801, 0x802].map(|device| ext4_options(mounts, device));
-        assert_eq!(found, [Some("rw,resuid=7"), None, None]);
+        let options = [0x11_032c, 0x801, 0x802].map(|device| ext4_options(mounts, device));
+        assert_eq!(options, [Some("rw,resuid=7"), None, None]);
     }
 }

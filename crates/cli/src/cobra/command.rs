@@ -82,34 +82,34 @@ impl<R> Command<R> {
 
     /// Finds the command of this program that `words` select.
     pub fn select(&'static self, words: &[String], search: Search) -> Selection<R> {
-        let mut found =
+        let mut selection =
             Selection { parents: Vec::new(), command: self, rest: words.to_vec(), unknown: None };
-        while !found.command.subcommands.is_empty()
-            && let Some(index) = self.first_positional(&found.rest, search)
+        while !selection.command.subcommands.is_empty()
+            && let Some(index) = self.first_positional(&selection.rest, search)
         {
-            let Some(next) = found.command.subcommand(&found.rest[index], search) else {
-                found.unknown = Some(found.rest[index].clone());
+            let Some(next) = selection.command.subcommand(&selection.rest[index], search) else {
+                selection.unknown = Some(selection.rest[index].clone());
                 break;
             };
-            found.rest.remove(index);
-            found.parents.push(found.command);
-            found.command = next;
+            selection.rest.remove(index);
+            selection.parents.push(selection.command);
+            selection.command = next;
         }
-        found
+        selection
     }
 
     /// Returns the index of the first word that is neither a flag nor a flag's value.
     fn first_positional(&self, words: &[String], search: Search) -> Option<usize> {
         let mut index = 0;
         loop {
-            let takes_next = match words.get(index)?.as_str() {
+            let consumes_next = match words.get(index)?.as_str() {
                 "--" if !search.after_switches => return None,
                 "" if !search.after_switches => false,
                 word if !word.starts_with('-') => return Some(index),
                 word if search.after_switches => self.needs_value(word),
                 word => !word.contains('=') && (word.starts_with("--") || word.len() == 2),
             };
-            index += if takes_next { 2 } else { 1 };
+            index += if consumes_next { 2 } else { 1 };
         }
     }
 
@@ -121,12 +121,14 @@ impl<R> Command<R> {
     }
 
     fn subcommand(&self, word: &str, search: Search) -> Option<&'static Self> {
-        let all = self.subcommands;
-        let exact =
-            all.iter().find(|command| command.name() == word || command.aliases.contains(&word));
-        let mut longer =
-            all.iter().filter(|command| search.prefixes && command.name().starts_with(word));
-        exact.or_else(|| longer.next().filter(|_| longer.next().is_none()))
+        let subcommands = self.subcommands;
+        let exact = subcommands
+            .iter()
+            .find(|command| command.name() == word || command.aliases.contains(&word));
+        let mut prefix_matches = subcommands
+            .iter()
+            .filter(|command| search.prefixes && command.name().starts_with(word));
+        exact.or_else(|| prefix_matches.next().filter(|_| prefix_matches.next().is_none()))
     }
 }
 

@@ -139,9 +139,9 @@ impl Kind {
             Self::Text => Ok(Value::Text(text.to_owned())),
             Self::Texts => Ok(Value::Texts(split_list(text))),
             Self::Number => unsigned(64).map(Value::Number),
-            Self::Number32 => {
-                Ok(Value::Number32(unsigned(32)?.try_into().expect("it has 32 bits")))
-            }
+            Self::Number32 => Ok(Value::Number32(
+                unsigned(32)?.try_into().expect("the value was parsed as a 32-bit number"),
+            )),
             Self::Signed => parse_signed(text)
                 .map(Value::Signed)
                 .map_err(|error| error.strconv_error("ParseInt", text)),

@@ -43,20 +43,20 @@ impl ParsedArguments {
     /// # Errors
     /// Returns the error for the first invalid argument.
     pub fn parse(arguments: &[String], flags: &[FlagSpec]) -> Result<Self, ArgumentError> {
-        let mut given = Self::default();
+        let mut args = Self::default();
         let mut rest = arguments.iter();
         while let Some(word) = rest.next() {
             if word == "--" {
-                given.positionals.extend(rest.by_ref().cloned());
+                args.positionals.extend(rest.by_ref().cloned());
             } else if let Some(flag) = word.strip_prefix("--") {
-                given.parse_long(flag, &mut rest, flags)?;
+                args.parse_long(flag, &mut rest, flags)?;
             } else if word.len() > 1 && word.starts_with('-') {
-                given.parse_short(&word[1..], &mut rest, flags)?;
+                args.parse_short(&word[1..], &mut rest, flags)?;
             } else {
-                given.positionals.push(word.clone());
+                args.positionals.push(word.clone());
             }
         }
-        Ok(given)
+        Ok(args)
     }
 
     /// Returns the value of a flag, or else its default, or else the zero value of its type.
@@ -161,7 +161,7 @@ impl ParsedArguments {
 }
 
 fn typed<T: FlagType>(value: &Value) -> &T {
-    T::from_value(value).expect("a command's flags of one name have one type")
+    T::from_value(value).expect("flags with the same name have the same type")
 }
 
 #[cfg(test)]
@@ -186,15 +186,15 @@ mod tests {
     #[test]
     fn flags_stand_anywhere_and_in_every_form() {
         for line in ["a --name b", "--name=b a", "-n b a", "-nb a", "a -n=b"] {
-            let given = parse(line).unwrap();
+            let args = parse(line).unwrap();
             assert_eq!(
-                (given.text(&NAME), given.positionals.as_slice()),
+                (args.text(&NAME), args.positionals.as_slice()),
                 ("b", &["a".to_owned()][..])
             );
         }
-        let given = parse("--on -- --name").unwrap();
-        assert!(given.get(&ON) && given.text(&NAME) == "x");
-        assert_eq!(given.positionals, ["--name"]);
+        let args = parse("--on -- --name").unwrap();
+        assert!(args.get(&ON) && args.text(&NAME) == "x");
+        assert_eq!(args.positionals, ["--name"]);
         assert!(!parse("--on=false").unwrap().get(&ON));
     }
 

@@ -14,8 +14,8 @@ impl<R> Selection<R> {
             text += if command.valid_arguments.is_empty() { " [flags]\n" } else { "\n" };
         } else {
             text += " [command]\n\nAvailable Commands:\n";
-            for below in command.subcommands {
-                text += &format!("  {:11} {}\n", below.name(), below.about);
+            for subcommand in command.subcommands {
+                text += &format!("  {:11} {}\n", subcommand.name(), subcommand.about);
             }
         }
         text += &format!("\nFlags:\n{}", format_flags(command.flags, Some(command.name())));

@@ -55,7 +55,7 @@ complete -F _@TOOL@ @TOOL@
 "#;
 
 pub(super) fn script(tool: &Tool) -> String {
-    let named: Vec<String> = tool.commands().iter().map(|at| format!("\"{at}\"")).collect();
+    let commands: Vec<String> = tool.commands().iter().map(|path| format!("\"{path}\"")).collect();
     let choices = tool.choices().into_iter().map(|(flags, words)| {
         let words = words.join("\\n");
         format!(
@@ -65,26 +65,26 @@ pub(super) fn script(tool: &Tool) -> String {
     });
     let mut script = BEGIN
         .replace("@VALUED@", &case_pattern(&tool.flags_with(|value| value != ValueHint::Nothing)))
-        .replace("@PLACES@", &case_pattern(&named))
+        .replace("@PLACES@", &case_pattern(&commands))
         .replace(
             "@FOLDERS@",
             &case_pattern(&tool.flags_with(|value| value == ValueHint::Directory)),
         )
         .replace("@FILES@", &case_pattern(&tool.flags_with(|value| value == ValueHint::File)))
         .replace("@CHOICES@", &choices.collect::<String>());
-    for place in &tool.contexts {
-        let words: Vec<&str> = place.words.iter().map(|(word, _)| *word).collect();
-        let (long, short): (Vec<String>, Vec<String>) = place
+    for context in &tool.contexts {
+        let words: Vec<&str> = context.words.iter().map(|(word, _)| *word).collect();
+        let (long, short): (Vec<String>, Vec<String>) = context
             .flags
             .iter()
             .flat_map(FlagSpec::spellings)
             .partition(|name| name.starts_with("--"));
         script += &format!(
             "        \"{}\") words=$'{}' flags=$'{}' file=\"{}\" ;;\n",
-            place.command_path,
+            context.command_path,
             words.join("\\n"),
             [long, short].concat().join("\\n"),
-            if place.takes_file { "yes" } else { "" },
+            if context.takes_file { "yes" } else { "" },
         );
     }
     (script + END).replace("@TOOL@", tool.name)

@@ -28,20 +28,20 @@ complete -c @TOOL@ -f
 "#;
 
 pub(super) fn script(tool: &Tool) -> String {
-    let named: Vec<String> = tool.commands().iter().map(|at| quoted(at)).collect();
+    let commands: Vec<String> = tool.commands().iter().map(|path| quoted(path)).collect();
     let mut script = BEGIN
         .replace("@VALUED@", &tool.flags_with(|value| value != ValueHint::Nothing).join(" "))
-        .replace("@PLACES@", &named.join(" "));
-    for place in &tool.contexts {
-        let when = quoted(&format!("__@TOOL@_at {}", place.command_path));
-        let when = format!("complete -c @TOOL@ -n {when}");
-        if place.takes_file {
-            script += &format!("{when} -F\n");
+        .replace("@PLACES@", &commands.join(" "));
+    for context in &tool.contexts {
+        let condition = quoted(&format!("__@TOOL@_at {}", context.command_path));
+        let prefix = format!("complete -c @TOOL@ -n {condition}");
+        if context.takes_file {
+            script += &format!("{prefix} -F\n");
         }
-        for (word, about) in &place.words {
-            script += &format!("{when} -a {word} -d {}\n", quoted(about));
+        for (word, about) in &context.words {
+            script += &format!("{prefix} -a {word} -d {}\n", quoted(about));
         }
-        for flag in &place.flags {
+        for flag in &context.flags {
             let short = flag.short.map(|short| format!(" -s {short}")).unwrap_or_default();
             let value = match (tool.value_hint)(flag) {
                 ValueHint::Nothing => String::new(),
@@ -50,7 +50,8 @@ pub(super) fn script(tool: &Tool) -> String {
                 ValueHint::Choices(words) => format!(" -x -a {}", quoted(&words.join(" "))),
                 ValueHint::Any => " -x".to_owned(),
             };
-            script += &format!("{when} -l {}{short}{value} -d {}\n", flag.name, quoted(flag.help));
+            script +=
+                &format!("{prefix} -l {}{short}{value} -d {}\n", flag.name, quoted(flag.help));
         }
     }
     script.replace("@TOOL@", tool.name)

@@ -46,7 +46,8 @@ impl CompletionContext {
     }
 
     fn of_command<R>(command: &Command<R>, path: &str, inherited: &[FlagSpec]) -> Vec<Self> {
-        let subcommands = command.subcommands.iter().map(|below| (below.name(), below.about));
+        let subcommands =
+            command.subcommands.iter().map(|subcommand| (subcommand.name(), subcommand.about));
         let arguments = command.valid_arguments.iter().map(|word| (*word, ""));
         let flags = [command.flags, inherited].concat();
         let mut contexts = vec![Self {
@@ -57,8 +58,12 @@ impl CompletionContext {
                 .iter()
                 .any(|it| command.usage_line.contains(it)),
         }];
-        for below in command.subcommands {
-            contexts.extend(Self::of_command(below, &format!("{path} {}", below.name()), &flags));
+        for subcommand in command.subcommands {
+            contexts.extend(Self::of_command(
+                subcommand,
+                &format!("{path} {}", subcommand.name()),
+                &flags,
+            ));
         }
         contexts
     }
@@ -95,16 +100,16 @@ impl Tool {
     fn commands(&self) -> Vec<&str> {
         self.contexts
             .iter()
-            .map(|place| place.command_path.as_str())
+            .map(|context| context.command_path.as_str())
             .filter(|at| !at.is_empty())
             .collect()
     }
 
-    /// Returns the sorted, deduplicated spellings of all flags whose value hint satisfies `wanted`.
-    fn flags_with(&self, wanted: impl Fn(ValueHint) -> bool) -> Vec<String> {
-        let flags = self.contexts.iter().flat_map(|place| &place.flags);
+    /// Returns the sorted, deduplicated spellings of all flags whose value hint satisfies `predicate`.
+    fn flags_with(&self, predicate: impl Fn(ValueHint) -> bool) -> Vec<String> {
+        let flags = self.contexts.iter().flat_map(|context| &context.flags);
         let mut names: Vec<String> = flags
-            .filter(|flag| wanted((self.value_hint)(flag)))
+            .filter(|flag| predicate((self.value_hint)(flag)))
             .flat_map(FlagSpec::spellings)
             .collect();
         names.sort_unstable();
@@ -114,7 +119,7 @@ impl Tool {
 
     /// Returns the flags that have a fixed set of values, each with those values.
     fn choices(&self) -> Vec<(Vec<String>, &'static [&'static str])> {
-        let flags = self.contexts.iter().flat_map(|place| &place.flags);
+        let flags = self.contexts.iter().flat_map(|context| &context.flags);
         let mut choices: Vec<_> = flags
             .filter_map(|flag| match (self.value_hint)(flag) {
                 ValueHint::Choices(words) => Some((flag.spellings(), words)),

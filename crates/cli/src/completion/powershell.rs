@@ -39,7 +39,7 @@ pub(super) fn script(tool: &Tool) -> String {
     let list = |names: &[String]| {
         names.iter().map(|name| quoted(name, "''")).collect::<Vec<_>>().join(", ")
     };
-    let named: Vec<String> = tool.commands().into_iter().map(str::to_owned).collect();
+    let commands: Vec<String> = tool.commands().into_iter().map(str::to_owned).collect();
     let choices = tool.choices().into_iter().map(|(flags, words)| {
         let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
         format!(
@@ -51,12 +51,12 @@ pub(super) fn script(tool: &Tool) -> String {
     let is_path = |value| matches!(value, ValueHint::Directory | ValueHint::File);
     let mut script = BEGIN
         .replace("@VALUED@", &list(&tool.flags_with(|value| value != ValueHint::Nothing)))
-        .replace("@PLACES@", &list(&named))
+        .replace("@PLACES@", &list(&commands))
         .replace("@PATHS@", &list(&tool.flags_with(is_path)))
         .replace("@CHOICES@", &choices.collect::<String>());
-    for place in &tool.contexts {
-        let flags = place.flags.iter().map(|flag| (format!("--{}", flag.name), flag.help));
-        let words = place.words.iter().map(|(word, about)| ((*word).to_owned(), *about));
+    for context in &tool.contexts {
+        let flags = context.flags.iter().map(|flag| (format!("--{}", flag.name), flag.help));
+        let words = context.words.iter().map(|(word, about)| ((*word).to_owned(), *about));
         let pairs = words.chain(flags).map(|(word, about)| {
             // A tooltip must not be empty.
             let about = if about.is_empty() { &word } else { about };
@@ -64,8 +64,8 @@ pub(super) fn script(tool: &Tool) -> String {
         });
         script += &format!(
             "            {} {{ $file = ${}; $found = @({}) }}\n",
-            quoted(&place.command_path, "''"),
-            place.takes_file,
+            quoted(&context.command_path, "''"),
+            context.takes_file,
             pairs.collect::<Vec<_>>().join(", "),
         );
     }

@@ -53,34 +53,34 @@ fi
 "#;
 
 pub(super) fn script(tool: &Tool) -> String {
-    let named: Vec<String> = tool.commands().iter().map(|at| format!("\"{at}\"")).collect();
-    let valued = tool.flags_with(|value| value != ValueHint::Nothing);
+    let commands: Vec<String> = tool.commands().iter().map(|path| format!("\"{path}\"")).collect();
+    let flags_with_values = tool.flags_with(|value| value != ValueHint::Nothing);
     let choices = tool.choices().into_iter().map(|(flags, words)| {
         format!("        ({}) compadd -- {}; return ;;\n", case_pattern(&flags), words.join(" "))
     });
     let mut script = BEGIN
-        .replace("@VALUED@", &case_pattern(&valued))
-        .replace("@KNOWN@", &case_pattern(&long_names(&valued)))
-        .replace("@PLACES@", &case_pattern(&named))
+        .replace("@VALUED@", &case_pattern(&flags_with_values))
+        .replace("@KNOWN@", &case_pattern(&long_names(&flags_with_values)))
+        .replace("@PLACES@", &case_pattern(&commands))
         .replace(
             "@FOLDERS@",
             &case_pattern(&tool.flags_with(|value| value == ValueHint::Directory)),
         )
         .replace("@FILES@", &case_pattern(&tool.flags_with(|value| value == ValueHint::File)))
         .replace("@CHOICES@", &choices.collect::<String>());
-    for place in &tool.contexts {
+    for context in &tool.contexts {
         let commands: Vec<String> =
-            place.words.iter().map(|(word, about)| described(word, about)).collect();
-        let flags = place
+            context.words.iter().map(|(word, about)| described(word, about)).collect();
+        let flags = context
             .flags
             .iter()
             .flat_map(|flag| flag.spellings().into_iter().map(|name| described(&name, flag.help)));
         script += &format!(
             "        ({}) commands=({}) flags=({}) file={} ;;\n",
-            quoted(&place.command_path, "'\\''"),
+            quoted(&context.command_path, "'\\''"),
             commands.join(" "),
             flags.collect::<Vec<_>>().join(" "),
-            if place.takes_file { "yes" } else { "" },
+            if context.takes_file { "yes" } else { "" },
         );
     }
     (script + END).replace("@TOOL@", tool.name)

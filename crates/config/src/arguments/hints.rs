@@ -6,20 +6,21 @@ use crate::flags::{self, Flag, Group, Kind};
 use etched_cli::go_values::GoDuration;
 
 /// Returns a hint for an unknown flag.
-pub fn for_flag(wrong: &str) -> Option<String> {
-    let shown = flags::all().filter(|flag| flag.group != Group::Ignored);
-    nearest(wrong, shown.map(|flag| flag.name)).map(|name| format!("did you mean --{name}?"))
+pub fn for_flag(unknown: &str) -> Option<String> {
+    let documented = flags::all().filter(|flag| flag.group != Group::Ignored);
+    nearest(unknown, documented.map(|flag| flag.name)).map(|name| format!("did you mean --{name}?"))
 }
 
 /// Returns a hint for an invalid flag value.
 pub fn for_value(flag: &Flag, value: &str) -> Option<String> {
     match flag.kind {
         Kind::Urls => {
-            let bare = value.split(',').find(|url| !url.is_empty() && !url.contains(":/"))?;
-            let host = if bare.starts_with(':') { "0.0.0.0" } else { "" };
-            let port = if bare.contains(':') { "" } else { ":PORT" };
+            let without_scheme =
+                value.split(',').find(|url| !url.is_empty() && !url.contains(":/"))?;
+            let host = if without_scheme.starts_with(':') { "0.0.0.0" } else { "" };
+            let port = if without_scheme.contains(':') { "" } else { ":PORT" };
             Some(format!(
-                "a URL needs a scheme: write http://{host}{bare}{port}, or https:// for TLS"
+                "a URL needs a scheme: write http://{host}{without_scheme}{port}, or https:// for TLS"
             ))
         }
         Kind::Duration if value.parse::<u64>().is_ok() => {
@@ -42,7 +43,7 @@ fn parse_size(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|letter: char| letter.is_ascii_alphabetic())?);
     let unit = unit.to_ascii_lowercase();
     let unit = unit.trim_end_matches('b').trim_end_matches('i');
-    let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == unit)?;
+    let power = ["", "k", "m", "g", "t"].iter().position(|prefix| *prefix == unit)?;
     let bytes = number.trim().parse::<f64>().ok()? * (1_u64 << (10 * power)) as f64;
     (1.0..1e18).contains(&bytes).then_some(bytes as u64)
 }
@@ -69,20 +70,20 @@ mod tests {
 
     #[test]
     fn a_misspelt_flag_gets_the_nearest_one_and_a_strange_one_gets_none() {
-        for (wrong, right) in [
+        for (unknown, expected) in [
             ("data-dri", "data-dir"),
             ("data_dir", "data-dir"),
             ("listen-client-url", "listen-client-urls"),
             ("Name", "name"),
         ] {
-            assert_eq!(for_flag(wrong), Some(format!("did you mean --{right}?")));
+            assert_eq!(for_flag(unknown), Some(format!("did you mean --{expected}?")));
         }
         assert_eq!(["nosuch", "x", ""].map(for_flag), [None, None, None]);
     }
 
     #[test]
     fn a_value_gets_the_form_that_its_flag_takes() {
-        for (flag, value, ends) in [
+        for (flag, value, expected_end) in [
             ("quota-backend-bytes", "8GB", Some(": 8589934592")),
             ("max-request-bytes", "1.5Mi", Some(": 1572864")),
             ("quota-backend-bytes", "lots", None),
@@ -93,8 +94,11 @@ mod tests {
             ("listen-peer-urls", "ftp://a:1", None),
         ] {
             let hint = for_value(flags::find(flag).unwrap(), value);
-            assert_eq!(hint.is_some(), ends.is_some(), "{value}");
-            assert!(hint.unwrap_or_default().ends_with(ends.unwrap_or_default()), "{value}");
+            assert_eq!(hint.is_some(), expected_end.is_some(), "{value}");
+            assert!(
+                hint.unwrap_or_default().ends_with(expected_end.unwrap_or_default()),
+                "{value}"
+            );
         }
     }
 }

@@ -154,8 +154,8 @@ impl Flag {
         self
     }
 
-    const fn no_effect(mut self, why: &'static str) -> Self {
-        self.support = FlagSupport::NoEffect(why);
+    const fn no_effect(mut self, reason: &'static str) -> Self {
+        self.support = FlagSupport::NoEffect(reason);
         self
     }
 

@@ -25,16 +25,16 @@ pub(super) fn read(path: &Path, root: &Node) -> Result<Vec<Invocation>, String> 
     let mut variables = variables::load_commented(&dir.join(".env"), true)?;
     variables.extend(environment::from_process());
     let project = Project { dir, variables };
-    let mut found = Vec::new();
+    let mut invocations = Vec::new();
     for (name, service) in services.iter().filter(|(_, service)| project.runs_server(service)) {
         let read =
             project.invocation(service).map_err(|reason| format!("service {name}: {reason}"));
-        found.push(Invocation { service: Some(name.clone()), ..read? });
+        invocations.push(Invocation { service: Some(name.clone()), ..read? });
     }
-    if found.is_empty() {
+    if invocations.is_empty() {
         return Err("it has no service whose image or command is etcd".to_owned());
     }
-    Ok(found)
+    Ok(invocations)
 }
 
 /// The directory of the file, and the variables that Compose substitutes in it.
@@ -77,22 +77,22 @@ impl Project {
         if command.first().is_none_or(|word| word.starts_with('-')) {
             command.insert(0, "etcd".to_owned());
         }
-        let mut found = Invocation::from_command(command, self.environment(service)?)?;
+        let mut invocation = Invocation::from_command(command, self.environment(service)?)?;
         let mounts = self.bind_mounts(service)?;
-        found.map_paths(|path| {
+        invocation.map_paths(|path| {
             mounts
                 .iter()
                 .find_map(|(target, source)| Some(source.join(path.strip_prefix(target).ok()?)))
         });
-        found.mounts = Some(mounts.into_iter().map(|(_, source)| source).collect());
-        Ok(found)
+        invocation.mounts = Some(mounts.into_iter().map(|(_, source)| source).collect());
+        Ok(invocation)
     }
 
     fn environment(&self, service: &Node) -> Result<Environment, String> {
-        let mut found = Environment::new();
+        let mut environment = Environment::new();
         for file in service.items("env_file") {
             let path = self.dir.join(self.text(file.get("path").or(Some(file)))?);
-            found.extend(variables::load_commented(
+            environment.extend(variables::load_commented(
                 &path,
                 file.get("required") == Some(&Node::Bool(false)),
             )?);
@@ -101,17 +101,17 @@ impl Project {
         for item in service.items("environment") {
             let Node::Map(entries) = item else {
                 let text = self.text(Some(item))?;
-                found.extend(words::assignment(&text).or_else(|| inherited(&text)));
+                environment.extend(words::assignment(&text).or_else(|| inherited(&text)));
                 continue;
             };
             for (name, value) in entries {
-                found.extend(match value {
+                environment.extend(match value {
                     Node::Null => inherited(name),
                     value => Some((name.clone(), self.text(Some(value))?)),
                 });
             }
         }
-        Ok(found)
+        Ok(environment)
     }
 
     /// Returns the bind mounts, which map container paths to host paths. A nested mount precedes the one that contains

@@ -31,7 +31,9 @@ pub(super) fn read(path: &Path) -> Result<Vec<Invocation>, String> {
 fn is_config_key(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     old::successor(&key).is_some()
-        || flags::all().filter_map(|flag| flag.yaml?.split('.').next()).any(|known| known == key)
+        || flags::all()
+            .filter_map(|flag| flag.yaml?.split('.').next())
+            .any(|known_key| known_key == key)
 }
 
 fn config_file(path: &Path) -> Result<Invocation, String> {
@@ -42,10 +44,11 @@ fn config_file(path: &Path) -> Result<Invocation, String> {
     Ok(Invocation { arguments, ..Invocation::default() })
 }
 
-fn from_variables(all: Environment) -> Result<Invocation, String> {
-    let (lists, environment): (Environment, Environment) =
-        all.into_iter().partition(|(name, value)| has_server_flags(name, value));
-    let has_settings = !lists.is_empty() || environment.keys().any(|name| name.starts_with("ETC"));
+fn from_variables(variables: Environment) -> Result<Invocation, String> {
+    let (flag_lists, environment): (Environment, Environment) =
+        variables.into_iter().partition(|(name, value)| has_server_flags(name, value));
+    let has_settings =
+        !flag_lists.is_empty() || environment.keys().any(|name| name.starts_with("ETC"));
     if !has_settings && !environment.is_empty() {
         return Err(UNKNOWN.to_owned());
     }
@@ -56,7 +59,7 @@ fn from_variables(all: Environment) -> Result<Invocation, String> {
             );
         }
     }
-    let arguments = words::split(&Vec::from_iter(lists.into_values()).join(" "))?;
+    let arguments = words::split(&Vec::from_iter(flag_lists.into_values()).join(" "))?;
     Ok(Invocation { arguments, environment, ..Invocation::default() })
 }
 

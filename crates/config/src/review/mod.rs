@@ -59,20 +59,20 @@ pub fn review(path: Option<&Path>, directory: Option<&Directory>) -> Result<Revi
 /// Reviews all invocations. A Compose file can define several members, and `directory` may belong to any of them, so
 /// the settings of every member must pass.
 fn check_all(invocations: &[Invocation], directory: Option<&Directory>) -> Review {
-    let mut all = Review::default();
+    let mut combined = Review::default();
     for invocation in invocations {
-        let mut one = Review::default();
-        let checked = check(invocation, directory, &mut one);
+        let mut review = Review::default();
+        let checked = check(invocation, directory, &mut review);
         let service = invocation.service.as_ref();
         let prefix = service.map(|name| format!("service {name}: ")).unwrap_or_default();
-        let refused = one.refused.into_iter().chain(checked.err());
-        all.refused.extend(refused.map(|reason| format!("{prefix}{reason}")));
-        all.lockouts.extend(one.lockouts.iter().map(|reason| format!("{prefix}{reason}")));
-        one.etched_only.retain(|name| !all.etched_only.contains(name));
-        all.etched_only.extend(one.etched_only);
-        all.condition = all.condition.or(one.condition);
-        all.member =
-            all.member.into_iter().chain(one.member).reduce(|first, next| MemberSettings {
+        let refused = review.refused.into_iter().chain(checked.err());
+        combined.refused.extend(refused.map(|reason| format!("{prefix}{reason}")));
+        combined.lockouts.extend(review.lockouts.iter().map(|reason| format!("{prefix}{reason}")));
+        review.etched_only.retain(|name| !combined.etched_only.contains(name));
+        combined.etched_only.extend(review.etched_only);
+        combined.condition = combined.condition.or(review.condition);
+        combined.member =
+            combined.member.into_iter().chain(review.member).reduce(|first, next| MemberSettings {
                 data_dir: None,
                 wal_dir: None,
                 serves_v2: first.serves_v2 || next.serves_v2,
@@ -80,7 +80,7 @@ fn check_all(invocations: &[Invocation], directory: Option<&Directory>) -> Revie
                 ..first
             });
     }
-    all
+    combined
 }
 
 fn check(
@@ -95,8 +95,8 @@ fn check(
     }
     let has_config_file = !values.text("config-file").is_empty()
         || environment::config_file(&invocation.environment).is_some();
-    let gathered = sources::merge_sources(values, &invocation.environment);
-    let mut values = gathered.map_err(|error| error.to_string())?;
+    let merged = sources::merge_sources(values, &invocation.environment);
+    let mut values = merged.map_err(|error| error.to_string())?;
     review.etched_only = etched_only_settings(Some(&values));
     let serves_v2 = old_settings::enables_v2(values.clone());
     old_settings::translate(&mut values, ExistingData::Etcd, |_, _| Ok(()))?;
@@ -106,8 +106,8 @@ fn check(
     review.lockouts = lockouts(&config);
     if let Some(Directory { data_dir, wal_dir, is_copy }) = directory.cloned() {
         // The members in a Compose file communicate on a private network, so they cannot be queried from here.
-        let cannot_ask = is_copy || invocation.service.is_some();
-        let step = if cannot_ask { MoveStep::Rehearsal } else { MoveStep::Check };
+        let is_unreachable = is_copy || invocation.service.is_some();
+        let step = if is_unreachable { MoveStep::Rehearsal } else { MoveStep::Check };
         let verdict = check_move(&Config { data_dir, wal_dir, ..config.clone() }, step);
         review.refused.extend(verdict.refused);
         review.condition = verdict.condition;
@@ -132,20 +132,20 @@ fn lockouts(config: &Config) -> Vec<String> {
     let for_clients = [&config.client, &config.client_http, &config.metrics];
     let clients_use_tls = for_clients.into_iter().flatten().any(|address| address.secure);
     let peers_use_tls = config.peer.iter().any(|address| address.secure);
-    let mut found = Vec::new();
+    let mut lockouts = Vec::new();
     for (side, prefix, info, uses_tls) in [
         ("clients", "", &config.client_tls.info, clients_use_tls),
         ("members", "peer-", &config.peer_tls.info, peers_use_tls),
     ] {
         // Without certificate files, the certificate is auto-generated and the other TLS settings are ignored.
         if uses_tls && !info.is_empty() && info.client_cert_auth && info.trusted_ca_file.is_none() {
-            found.push(format!(
+            lockouts.push(format!(
                 "etched would refuse all {side} that use TLS: --{prefix}client-cert-auth needs \
                  --{prefix}trusted-ca-file, because etched does not use the CAs of the system for it"
             ));
         }
     }
-    found
+    lockouts
 }
 
 /// Reports a missing log directory. The server creates a log file, but creates its directory only if rotation is
@@ -165,13 +165,12 @@ fn missing_log_directory(invocation: &Invocation, logging: &Logging) -> Option<S
 fn etched_only_settings(values: Option<&Values>) -> Vec<String> {
     let flags = flags::all().filter(|flag| flag.group == Group::Audit);
     let flags = flags.filter(|flag| values.is_none_or(|values| values.is_set(flag.name)));
-    let named =
+    let explicit =
         values.map(|values| feature_gates::FeatureGates::default().inherited_from(&values.gates()));
-    let gates = Gate::ALL
-        .iter()
-        .filter(|gate| !gate.is_of_etcd())
-        .map(|gate| gate.name())
-        .filter(|gate| named.as_ref().is_none_or(|named| named.contains(&format!("{gate}="))));
+    let gates =
+        Gate::ALL.iter().filter(|gate| !gate.is_of_etcd()).map(|gate| gate.name()).filter(|gate| {
+            explicit.as_ref().is_none_or(|explicit| explicit.contains(&format!("{gate}=")))
+        });
     flags.map(|flag| format!("--{}", flag.name)).chain(gates.map(str::to_owned)).collect()
 }
 

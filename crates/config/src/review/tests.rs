@@ -56,16 +56,16 @@ fn a_setting_is_found_wherever_a_unit_or_a_compose_file_can_have_it() {
     ] {
         let with_cr = format!("# etcd\n{text}").replace('\n', "\r");
         for text in [format!("\u{feff}{}", text.replace('\n', "\r\n")), with_cr, text] {
-            let found = reviewed(&[
+            let review = reviewed(&[
                 ("etcd.service", &text),
                 ("etcd", "ETCD_QUOTA_BACKEND_BYTES=7"),
                 ("commented", "ETCD_QUOTA_BACKEND_BYTES='7' # it's small"),
                 (".env", "FLAGS='--name a --quota-backend-bytes 7'"),
                 ("conf/etcd.yml", "quota-backend-bytes: 7"),
             ]);
-            let found = found.expect(&text);
-            assert!(found.refused.is_empty(), "{text}: {found:?}");
-            assert_eq!(found.member.unwrap().quota_bytes, Some(7), "{text}");
+            let review = review.expect(&text);
+            assert!(review.refused.is_empty(), "{text}: {review:?}");
+            assert_eq!(review.member.unwrap().quota_bytes, Some(7), "{text}");
         }
     }
 }
@@ -79,12 +79,12 @@ fn the_options_of_another_program_are_named_and_not_read_as_flags() {
     ] {
         let text =
             format!("ETCD_NAME=a\nETCD_EXTRA_FLAGS=--quota-backend-bytes=7\n{name}='{value}'");
-        let found = reviewed(&[("etcd", &text)]).unwrap();
-        assert!(found.refused.is_empty(), "{found:?}");
-        let notes = found.notes.join("\n");
+        let review = reviewed(&[("etcd", &text)]).unwrap();
+        assert!(review.refused.is_empty(), "{review:?}");
+        let notes = review.notes.join("\n");
         assert!(notes.contains(&format!("{name} were not checked")), "{notes}");
         assert!(!notes.contains("secret"), "{notes}");
-        assert_eq!(found.member.unwrap().quota_bytes, Some(7));
+        assert_eq!(review.member.unwrap().quota_bytes, Some(7));
     }
 }
 
@@ -121,32 +121,32 @@ fn a_file_that_does_not_show_all_settings_is_an_error() {
 
 #[test]
 fn a_data_directory_in_a_container_is_named_only_by_its_path_on_this_machine() {
-    for (source, wanted) in [("/srv/etcd", Some("/srv/etcd/a")), ("named", None)] {
+    for (source, expected) in [("/srv/etcd", Some("/srv/etcd/a")), ("named", None)] {
         let text =
             format!("services: {{a: {{command: etcd --data-dir /d/a, volumes: ['{source}:/d']}}}}");
         let member = reviewed(&[("settings", &text)]).unwrap().member.unwrap();
-        assert_eq!(member.data_dir.as_deref(), wanted.map(Path::new));
+        assert_eq!(member.data_dir.as_deref(), expected.map(Path::new));
     }
 }
 
 #[test]
 fn the_key_of_signed_tokens_is_looked_for_behind_its_mount() {
     let text = "services: {a: {command: 'etcd --auth-token jwt,priv-key=/c/key,sign-method=HS256', volumes: ['./keys:/c']}}";
-    let found = reviewed(&[("settings", text), ("keys/key", &"k".repeat(64))]).unwrap();
-    assert!(found.refused.is_empty(), "{found:?}");
+    let review = reviewed(&[("settings", text), ("keys/key", &"k".repeat(64))]).unwrap();
+    assert!(review.refused.is_empty(), "{review:?}");
 }
 
 #[test]
 fn fuzzed_command_lines_are_read_or_refused() {
     let seeds = [br#"sh -c "A=$$b exec etcd --name='${N:-a}' \"$N\"""#.to_vec()];
     Target::new(env!("CARGO_MANIFEST_DIR"), "command-lines").seeds(seeds).run(|input| {
-        let found =
+        let invocation =
             words::substitute(&String::from_utf8_lossy(input), &|name| Some(name.to_owned()))
                 .and_then(|line| words::split(&line))
                 .and_then(|command| {
                     Invocation::from_command(command, [("b".into(), "c".into())].into())
                 });
-        shape(&[found.map_or(0, |found| 1 + found.arguments.len())])
+        shape(&[invocation.map_or(0, |invocation| 1 + invocation.arguments.len())])
     });
 }
 
@@ -159,11 +159,11 @@ fn a_tls_port_that_asks_for_certificates_without_a_ca_locks_everybody_out() {
                 "ETCD_OPTS='--listen-{side}-urls={scheme}://127.0.0.1:1 --advertise-client-urls=http://127.0.0.1:1 \
                  --{prefix}cert-file=cert --{prefix}key-file=key --{prefix}client-cert-auth {ca}'"
             );
-            let found = reviewed(&[("etcd", &text)]).unwrap();
+            let review = reviewed(&[("etcd", &text)]).unwrap();
             assert_eq!(
-                (found.refused.len(), found.lockouts.len()),
+                (review.refused.len(), review.lockouts.len()),
                 (0, count),
-                "{text}: {found:?}"
+                "{text}: {review:?}"
             );
         }
     }

@@ -34,20 +34,22 @@ pub(super) fn read(path: &Path, text: &str) -> Result<Invocation, String> {
         service.add(&text.map_err(|reason| format!("{}: {reason}", file.display()))?);
     }
     let environment = service.environment()?;
-    let mut found = Invocation::from_command(service.command(&environment)?, environment)?;
+    let mut invocation = Invocation::from_command(service.command(&environment)?, environment)?;
     if let Some(dir) = service.values("WorkingDirectory")?.last() {
-        found.map_paths(|path| Some(Path::new(dir.trim_start_matches('-')).join(path)));
+        invocation.map_paths(|path| Some(Path::new(dir.trim_start_matches('-')).join(path)));
     }
-    Ok(found)
+    Ok(invocation)
 }
 
 /// Returns the drop-ins of a unit, in the order in which they apply.
 fn drop_ins(unit: &Path) -> Result<Vec<PathBuf>, String> {
-    let own =
+    let drop_in_dir =
         std::path::absolute(unit.with_added_extension("d")).map_err(|error| io_reason(&error))?;
-    let installed = UNIT_DIRS.map(|dir| Path::new(dir).join(own.file_name().unwrap_or_default()));
+    let installed =
+        UNIT_DIRS.map(|dir| Path::new(dir).join(drop_in_dir.file_name().unwrap_or_default()));
     let mut files = BTreeMap::new();
-    for dir in if installed.contains(&own) { installed.to_vec() } else { vec![own] } {
+    for dir in if installed.contains(&drop_in_dir) { installed.to_vec() } else { vec![drop_in_dir] }
+    {
         match std::fs::read_dir(&dir).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
             Ok(entries) => {
                 files.extend(entries.iter().map(|entry| (entry.file_name(), entry.path())))

@@ -36,8 +36,8 @@ pub(super) fn parse(text: &str) -> Option<Environment> {
         let (name, value) = line.trim_start_matches("export ").split_once('=')?;
         let name = name.trim();
         let value = value.trim();
-        let inside = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
-        let value = inside('"').or_else(|| inside('\'')).unwrap_or(value);
+        let unquote = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
+        let value = unquote('"').or_else(|| unquote('\'')).unwrap_or(value);
         words::is_name(name).then(|| (name.to_owned(), value.to_owned()))
     };
     join_lines(text, "")

@@ -47,7 +47,7 @@ pub fn logging(values: &Values) -> Result<Logging, SettingsError> {
 /// Builds the audit log options. `log_outputs` are the outputs of the server log, which must not share a file with the
 /// audit log.
 fn audit(values: &Values, log_outputs: &[Output]) -> Result<Option<AuditOptions>, String> {
-    let given = |flag| {
+    let list_items = |flag| {
         // List items from a config file are used verbatim. Values from a flag or variable are trimmed and split into
         // lines, because they may have spaces after commas, or may have been copied from a file.
         let is_exact = values.source(flag) == ValueOrigin::File;
@@ -57,8 +57,8 @@ fn audit(values: &Values, log_outputs: &[Output]) -> Result<Option<AuditOptions>
         });
         Vec::from_iter(items.filter(|text| !text.is_empty()).map(str::to_owned))
     };
-    let mut names = given("audit-log-outputs");
-    let excluded = given("audit-log-exclude-prefixes");
+    let mut names = list_items("audit-log-outputs");
+    let excluded = list_items("audit-log-exclude-prefixes");
     if names.is_empty() {
         let other = values.changed().find(|(flag, _)| {
             flag.group == crate::flags::Group::Audit && flag.name != "audit-log-outputs"
@@ -170,7 +170,7 @@ fn config(values: &Values, urls: &Urls, token: TokenKind) -> Config {
         max_request_bytes: size(values.unsigned("max-request-bytes")),
         max_txn_ops: size(values.unsigned("max-txn-ops")),
         max_concurrent_streams: u32::try_from(values.unsigned("max-concurrent-streams"))
-            .expect("a number of 32 bits by its kind"),
+            .expect("the flag was parsed as a 32-bit number"),
         keepalive_interval: Some(duration(values, "grpc-keepalive-interval"))
             .filter(|interval| !interval.is_zero() && !keepalive_timeout.is_zero()),
         keepalive_timeout,
@@ -236,8 +236,8 @@ fn urls(values: &Values) -> Urls {
     let mut clients = flag_urls("advertise-client-urls");
     // If the client listen URLs are set by a flag or variable, the advertised client URLs must be set too. If they are
     // set in a config file, the default advertised URLs still apply.
-    let given = values.source("listen-client-urls") == ValueOrigin::Given;
-    if given && !values.is_set("advertise-client-urls") {
+    let is_explicit = values.source("listen-client-urls") == ValueOrigin::Given;
+    if is_explicit && !values.is_set("advertise-client-urls") {
         clients.clear();
     }
     let advertised = |listen: &[Url], urls: Vec<Url>, default_url| {
@@ -292,19 +292,20 @@ fn raft_timeout(values: &Values, flag: &'static str) -> Duration {
 /// Returns the value of `--initial-cluster`. The default lists only this member, or is empty if discovery is
 /// configured.
 fn initial_cluster(values: &Values, name: &str, peers: &[Url]) -> String {
-    let given = values.text("initial-cluster");
-    let default = crate::flags::find("initial-cluster").expect("a flag of the table").default;
+    let configured = values.text("initial-cluster");
+    let default =
+        crate::flags::find("initial-cluster").expect("the flag is in the flag table").default;
     let discovers = !values.text("discovery-srv").is_empty()
         || !values.text("discovery-srv-name").is_empty()
         || !values.texts("discovery-endpoints").is_empty();
-    if given != default {
-        return given.to_owned();
+    if configured != default {
+        return configured.to_owned();
     }
     if discovers && values.source("initial-cluster") != ValueOrigin::Given {
         return String::new();
     }
     if name == "default" {
-        return given.to_owned();
+        return configured.to_owned();
     }
     let name = if name.is_empty() { "default" } else { name };
     peers.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",")
@@ -377,8 +378,8 @@ fn host_whitelist(values: &Values) -> Option<Vec<String>> {
     }
 }
 
-/// Completes the client or peer TLS settings in `side` with the options that apply to both.
-fn tls(values: &Values, auto_flag: &str, side: TlsInfo) -> Tls {
+/// Completes the client or peer TLS settings in `info` with the options that apply to both.
+fn tls(values: &Values, auto_flag: &str, info: TlsInfo) -> Tls {
     let version = |flag| tls_version(values, flag).unwrap_or_default();
     Tls {
         auto_years: values
@@ -388,7 +389,7 @@ fn tls(values: &Values, auto_flag: &str, side: TlsInfo) -> Tls {
             cipher_suites: values.texts("cipher-suites").to_vec(),
             min_version: version("tls-min-version").or(Some(TlsVersion::Tls12)),
             max_version: version("tls-max-version"),
-            ..side
+            ..info
         },
     }
 }

@@ -9,7 +9,7 @@
 //! raised.
 
 mod build;
-mod refused;
+mod error;
 mod token;
 mod validate;
 
@@ -20,7 +20,7 @@ use etched_cli::urls::Url;
 use etched_logging::{Format, Level, Output, Rotation};
 
 pub use build::logging;
-pub use refused::SettingsError;
+pub use error::SettingsError;
 
 /// All settings of a server.
 #[derive(Debug, Clone, PartialEq)]

@@ -18,7 +18,7 @@ pub(super) fn parse(text: &str) -> Option<TokenKind> {
     let mut options = Vec::new();
     for part in parts {
         let (name, value) = part.split_once('=')?;
-        if value.contains('=') || options.iter().any(|(known, _)| *known == name) {
+        if value.contains('=') || options.iter().any(|(option, _)| *option == name) {
             return None;
         }
         options.push((name, value));
@@ -33,12 +33,15 @@ pub(super) fn parse(text: &str) -> Option<TokenKind> {
 
 fn jwt(options: &[(&str, &str)]) -> Option<TokenKind> {
     let option = |name| {
-        let found = options.iter().find(|(known, _)| *known == name);
+        let found = options.iter().find(|(option, _)| *option == name);
         found.map(|(_, value)| *value).filter(|value| !value.is_empty())
     };
-    let known = ["sign-method", "pub-key", "priv-key", "ttl"];
-    let unknown: Vec<&str> =
-        options.iter().map(|(name, _)| *name).filter(|name| !known.contains(name)).collect();
+    let known_options = ["sign-method", "pub-key", "priv-key", "ttl"];
+    let unknown: Vec<&str> = options
+        .iter()
+        .map(|(name, _)| *name)
+        .filter(|name| !known_options.contains(name))
+        .collect();
     if !unknown.is_empty() {
         warn!(keys = ?unknown, "unknown JWT options");
     }
@@ -64,18 +67,18 @@ mod tests {
         assert_eq!(parse(""), Some(TokenKind::Off));
         assert_eq!(parse("simple"), Some(TokenKind::Simple));
         assert_eq!(parse("simple,x=y"), Some(TokenKind::Simple));
-        let all = "jwt,pub-key=/a,priv-key=/b,sign-method=RS256,ttl=1h30m";
+        let all_options = "jwt,pub-key=/a,priv-key=/b,sign-method=RS256,ttl=1h30m";
         let expected = Some(TokenKind::Jwt(JwtOptions {
             sign_method: "RS256".to_owned(),
             public_key: Some("/a".into()),
             private_key: Some("/b".into()),
             ttl: Duration::from_secs(5400),
         }));
-        assert_eq!(parse(all), expected);
+        assert_eq!(parse(all_options), expected);
         let Some(TokenKind::Jwt(JwtOptions { ttl, public_key, .. })) =
             parse("jwt,sign-method=HS256,pub-key=,ttl=")
         else {
-            panic!("no jwt")
+            panic!("expected a JWT token")
         };
         assert_eq!((ttl, public_key), (TTL_DEFAULT, None));
     }

@@ -6,7 +6,7 @@ use tracing::warn;
 
 use super::Settings;
 use super::build::{auto_compaction, tls_version};
-use super::refused::SettingsError;
+use super::error::SettingsError;
 use crate::flags::FlagSupport;
 use crate::values::Values;
 use etched_cli::urls::{Scheme, Url};
@@ -115,9 +115,9 @@ fn check_urls(settings: &Settings) -> Result<(), SettingsError> {
 
 fn check_bootstrap(values: &Values, settings: &Settings) -> Result<(), SettingsError> {
     let endpoints = values.texts("discovery-endpoints");
-    let ways =
+    let methods =
         [!settings.initial_cluster.is_empty(), settings.dns.is_some(), !endpoints.is_empty()];
-    if ways.into_iter().filter(|way| *way).count() > 1 {
+    if methods.into_iter().filter(|is_used| *is_used).count() > 1 {
         return Err(SettingsError::ConflictingBootstrap);
     }
     if values.text("discovery-token").is_empty() != endpoints.is_empty() {
@@ -165,13 +165,13 @@ fn check_certificates(settings: &Settings) -> Result<(), SettingsError> {
     let client = &settings.config.client_tls;
     let peer = &settings.config.peer_tls;
     let has_files = |tls: &Tls| tls.info.cert_file.is_some() || tls.info.key_file.is_some();
-    let has = |tls: &Tls| tls.auto_years.is_some() || has_files(tls);
+    let is_configured = |tls: &Tls| tls.auto_years.is_some() || has_files(tls);
     // As in etcd, a generated certificate overrides the other TLS settings.
     let requires_client_cert =
         |tls: &Tls| tls.info.client_cert_auth && (has_files(tls) || tls.auto_years.is_none());
     let urls = &settings.urls;
     for url in &urls.listen_peer {
-        if url.scheme() == Scheme::Http && has(peer) {
+        if url.scheme() == Scheme::Http && is_configured(peer) {
             warn!(
                 "peer-url" = %url,
                 "scheme is HTTP while key and cert files are present; ignoring key and cert files"
@@ -186,10 +186,10 @@ fn check_certificates(settings: &Settings) -> Result<(), SettingsError> {
         }
     }
     for url in urls.listen_client.iter().chain(&urls.listen_client_http) {
-        if url.scheme().is_tls() && !has(client) {
+        if url.scheme().is_tls() && !is_configured(client) {
             return Err(SettingsError::ClientCertificate(url.clone()));
         }
-        if !url.scheme().is_tls() && has(client) {
+        if !url.scheme().is_tls() && is_configured(client) {
             warn!(
                 "client-url" = %url,
                 "scheme is http or unix while key and cert files are present; ignoring key and cert \
@@ -205,17 +205,17 @@ fn check_certificates(settings: &Settings) -> Result<(), SettingsError> {
         }
     }
     let metrics = &settings.urls.listen_metrics;
-    if metrics.iter().any(|url| url.scheme().is_tls()) && !has(client) {
+    if metrics.iter().any(|url| url.scheme().is_tls()) && !is_configured(client) {
         return Err(SettingsError::MetricsCertificate);
     }
     Ok(())
 }
 
 fn check_same_url(settings: &Settings) -> Result<(), SettingsError> {
-    let place = |url: &Url| (url.authority().to_owned(), url.socket_path());
-    let grpc: BTreeSet<_> = settings.urls.listen_client.iter().map(place).collect();
+    let address = |url: &Url| (url.authority().to_owned(), url.socket_path());
+    let grpc: BTreeSet<_> = settings.urls.listen_client.iter().map(address).collect();
     let http = &settings.urls.listen_client_http;
-    match http.iter().find(|url| grpc.contains(&place(url))) {
+    match http.iter().find(|url| grpc.contains(&address(url))) {
         Some(url) => Err(SettingsError::SameUrl(url.clone())),
         None => Ok(()),
     }
