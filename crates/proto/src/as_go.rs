@@ -94,11 +94,13 @@ pub fn rewrite(message: MessageId, bytes: &[u8]) -> Result<Bytes, Malformed> {
             }
             _ => {}
         }
-        let stop = behind(body, value, u64::from(number), wire)?;
+        let stop = skip_value(body, value, u64::from(number), wire)?;
         match known {
-            Some(field) if takes(field, wire) => packed(field, &body[value..stop], wire)?,
+            Some(field) if accepts_wire_type(field, wire) => {
+                packed(field, &body[value..stop], wire)?
+            }
             None if wire != GROUP_START => {}
-            _ => hide(&mut out[at..stop]),
+            _ => mask_field(&mut out[at..stop]),
         }
         at = stop;
     }
@@ -106,7 +108,7 @@ pub fn rewrite(message: MessageId, bytes: &[u8]) -> Result<Bytes, Malformed> {
 }
 
 /// Whether `wire` is a valid wire type for a numeric or bytes field. Always false for strings and messages.
-fn takes(field: &Field, wire: u64) -> bool {
+fn accepts_wire_type(field: &Field, wire: u64) -> bool {
     match field.kind {
         Kind::Bytes => wire == LENGTH_DELIMITED,
         Kind::String | Kind::Message(_) => false,
@@ -128,7 +130,7 @@ fn packed(field: &Field, value: &[u8], wire: u64) -> Result<(), Malformed> {
 
 /// Overwrites the encoded `field` with repetitions of field number 15, each holding the varint 0. No message decoded
 /// here uses that field number. An encoded field is always at least two bytes long.
-fn hide(field: &mut [u8]) {
+fn mask_field(field: &mut [u8]) {
     const KEY: u8 = 15 << 3;
     let odd = field.len() % 2;
     for pair in field.chunks_exact_mut(2) {
@@ -142,29 +144,29 @@ fn hide(field: &mut [u8]) {
 }
 
 /// Returns the offset just past a value of any wire type.
-fn behind(body: &[u8], at: usize, number_of_it: u64, wire: u64) -> Result<usize, Malformed> {
+fn skip_value(body: &[u8], at: usize, field_number: u64, wire: u64) -> Result<usize, Malformed> {
     let mut groups = Vec::new();
     let mut at = at;
-    let mut number_now = number_of_it;
+    let mut current_number = field_number;
     let mut wire = wire;
     loop {
         match wire {
             GROUP_START if groups.len() == GROUPS_MAX => return Err(Malformed::Wire),
-            GROUP_START => groups.push(number_now),
-            GROUP_END if groups.pop() == Some(number_now) => {}
-            _ => at = behind_one(body, at, wire)?,
+            GROUP_START => groups.push(current_number),
+            GROUP_END if groups.pop() == Some(current_number) => {}
+            _ => at = skip_scalar(body, at, wire)?,
         }
         if groups.is_empty() {
             return Ok(at);
         }
         let (key, next) = varint(body, at)?;
-        number_now = u64::from(number(key, NUMBER_IN_GROUP_MAX)?);
+        current_number = u64::from(number(key, NUMBER_IN_GROUP_MAX)?);
         at = next;
         wire = key & 7;
     }
 }
 
-fn behind_one(body: &[u8], at: usize, wire: u64) -> Result<usize, Malformed> {
+fn skip_scalar(body: &[u8], at: usize, wire: u64) -> Result<usize, Malformed> {
     let end = match wire {
         VARINT => varint(body, at)?.1,
         EIGHT_BYTES => at + 8,
@@ -175,9 +177,9 @@ fn behind_one(body: &[u8], at: usize, wire: u64) -> Result<usize, Malformed> {
     if end > body.len() { Err(Malformed::Wire) } else { Ok(end) }
 }
 
-fn number(key: u64, most: u64) -> Result<u32, Malformed> {
+fn number(key: u64, max: u64) -> Result<u32, Malformed> {
     let number = key >> 3;
-    if number == 0 || number > most { Err(Malformed::Wire) } else { Ok(number as u32) }
+    if number == 0 || number > max { Err(Malformed::Wire) } else { Ok(number as u32) }
 }
 
 /// Returns the start and end offsets of a length-delimited payload.
@@ -203,13 +205,13 @@ mod tests {
     use prost::Message as _;
 
     fn id(name: &str) -> MessageId {
-        Schema::get().find(name).expect("it is in the schema")
+        Schema::get().find(name).expect("the message is in the schema")
     }
 
     fn put(bytes: &[u8]) -> Result<pb::PutRequest, Malformed> {
         let read = rewrite(id("etcdserverpb.PutRequest"), bytes)?;
         assert_eq!(read.len(), bytes.len());
-        Ok(pb::PutRequest::decode(read).expect("prost takes what was rewritten"))
+        Ok(pb::PutRequest::decode(read).expect("prost decodes the rewritten message"))
     }
 
     fn key(key: &'static str) -> pb::PutRequest {
@@ -218,7 +220,7 @@ mod tests {
 
     #[test]
     fn a_field_of_another_wire_type_is_passed_over() {
-        for foreign in [
+        for unusual_field in [
             &b"\x08\x01"[..],
             b"\x08\x81\x01",
             b"\x0d1234",
@@ -229,9 +231,20 @@ mod tests {
             b"\x0b\x0c",
             b"\x0b\x0a\x01z\x08\x01\x0c",
         ] {
-            assert!(pb::PutRequest::decode(foreign).is_err(), "prost takes {foreign:?}");
-            assert_eq!(put(&[foreign, b"\x0a\x01k"].concat()), Ok(key("k")), "{foreign:?}");
-            assert_eq!(put(&[b"\x0a\x01k", foreign].concat()), Ok(key("k")), "{foreign:?}");
+            assert!(
+                pb::PutRequest::decode(unusual_field).is_err(),
+                "prost takes {unusual_field:?}"
+            );
+            assert_eq!(
+                put(&[unusual_field, b"\x0a\x01k"].concat()),
+                Ok(key("k")),
+                "{unusual_field:?}"
+            );
+            assert_eq!(
+                put(&[b"\x0a\x01k", unusual_field].concat()),
+                Ok(key("k")),
+                "{unusual_field:?}"
+            );
         }
     }
 
@@ -288,7 +301,9 @@ mod tests {
     fn a_list_of_numbers_stands_behind_one_length_or_one_by_one_but_in_no_other_way() {
         let watch = |bytes: &[u8]| {
             let read = rewrite(id("etcdserverpb.WatchCreateRequest"), bytes)?;
-            Ok(pb::WatchCreateRequest::decode(read).expect("prost takes it").filters)
+            Ok(pb::WatchCreateRequest::decode(read)
+                .expect("prost decodes the rewritten message")
+                .filters)
         };
         assert_eq!(watch(b"\x2a\x02\x00\x01\x28\x01\x2d1234"), Ok(vec![0, 1, 1]));
         assert_eq!(watch(b"\x2a\x02\x00\xff"), Err(Malformed::Wire));
@@ -297,8 +312,9 @@ mod tests {
     #[test]
     fn no_message_that_is_asked_for_has_the_field_that_hides_others() {
         let schema = Schema::get();
-        let asked = schema.methods().map(|path| schema.method(path).expect("it is listed").input);
-        let mut open: Vec<MessageId> = asked.collect();
+        let requests =
+            schema.methods().map(|path| schema.method(path).expect("a listed method exists").input);
+        let mut open: Vec<MessageId> = requests.collect();
         open.extend(["etcdserverpb.InternalRaftRequest", "raftpb.ConfChange"].map(id));
         let mut seen = std::collections::HashSet::new();
         while let Some(message) = open.pop() {

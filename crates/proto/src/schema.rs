@@ -7,11 +7,19 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use prost::Message as _;
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{
+    DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet,
+    MethodDescriptorProto,
+};
+
+/// Maximum number of fields in a message.
+pub(crate) const FIELDS_MAX: usize = 64;
 
 /// All packages of `proto/`.
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
     let set = FileDescriptorSet::decode(&include_bytes!("generated/descriptors.binpb")[..]);
-    Schema::from_descriptors(&set.expect("cargo codegen writes descriptors that can be read"))
+    Schema::from_descriptors(&set.expect("cargo codegen writes valid descriptors"))
 });
 
 /// Messages, enums and methods of all packages.
@@ -128,7 +136,7 @@ impl Schema {
     fn from_descriptors(set: &FileDescriptorSet) -> Self {
         let mut names = SymbolTable::default();
         for file in &set.file {
-            names.add(&format!(".{}", file.package), &file.message_type, &file.enum_type);
+            names.add(&format!(".{}", file.package()), &file.message_type, &file.enum_type);
         }
         let mut schema = Self { enums: names.enums, ..Self::default() };
         for (name, message) in names.messages {
@@ -137,7 +145,7 @@ impl Schema {
         for file in &set.file {
             for service in &file.service {
                 for method in &service.method {
-                    let path = format!("{}.{}/{}", file.package, service.name, method.name);
+                    let path = format!("{}.{}/{}", file.package(), service.name(), method.name());
                     schema.methods.insert(path, Method::from_descriptor(method, &names.ids));
                 }
             }
@@ -149,24 +157,24 @@ impl Schema {
 impl Message {
     fn from_descriptor(
         name: String,
-        message: &MessageDescriptor,
+        message: &DescriptorProto,
         ids: &HashMap<String, Kind>,
     ) -> Self {
-        assert!(message.field.len() <= FIELDS_MAX, "{name}: the bits for fields are too few");
+        assert!(message.field.len() <= FIELDS_MAX, "{name} has more than {FIELDS_MAX} fields");
         let fields = message.field.iter().map(|field| Field::from_descriptor(field, ids)).collect();
-        let oneofs = message.oneof_decl.iter().map(|oneof| oneof.name.clone()).collect();
+        let oneofs = message.oneof_decl.iter().map(|oneof| oneof.name().to_owned()).collect();
         Self { name, fields, oneofs }
     }
 }
 
 impl Field {
-    fn from_descriptor(field: &FieldDescriptor, ids: &HashMap<String, Kind>) -> Self {
+    fn from_descriptor(field: &FieldDescriptorProto, ids: &HashMap<String, Kind>) -> Self {
         Self {
-            name: field.name.clone(),
-            json_name: field.json_name.clone(),
-            number: u32::try_from(field.number).expect("numbers of fields are positive"),
+            name: field.name().to_owned(),
+            json_name: field.json_name().to_owned(),
+            number: u32::try_from(field.number()).expect("field numbers are positive"),
             kind: Kind::from_descriptor(field, ids),
-            repeated: field.label == LABEL_REPEATED,
+            repeated: field.label() == Label::Repeated,
             oneof: field.oneof_index.and_then(|index| usize::try_from(index).ok()),
         }
     }
@@ -178,17 +186,19 @@ impl Field {
 }
 
 impl Kind {
-    fn from_descriptor(field: &FieldDescriptor, ids: &HashMap<String, Self>) -> Self {
-        match field.r#type {
-            3 => Self::Int64,
-            4 => Self::Uint64,
-            5 => Self::Int32,
-            8 => Self::Bool,
-            9 => Self::String,
-            12 => Self::Bytes,
-            13 => Self::Uint32,
-            11 | 14 => *ids.get(&field.type_name).expect("a type that is named is there"),
-            other => unreachable!("no message of etcd has a field of type {other}"),
+    fn from_descriptor(field: &FieldDescriptorProto, ids: &HashMap<String, Self>) -> Self {
+        match field.r#type() {
+            Type::Bool => Self::Bool,
+            Type::Int32 => Self::Int32,
+            Type::Int64 => Self::Int64,
+            Type::Uint32 => Self::Uint32,
+            Type::Uint64 => Self::Uint64,
+            Type::String => Self::String,
+            Type::Bytes => Self::Bytes,
+            Type::Enum | Type::Message => {
+                *ids.get(field.type_name()).expect("every referenced type is defined")
+            }
+            other => unreachable!("no etcd message has a field of type {other:?}"),
         }
     }
 
@@ -209,16 +219,16 @@ impl Kind {
 }
 
 impl Method {
-    fn from_descriptor(method: &MethodDescriptor, ids: &HashMap<String, Kind>) -> Self {
-        let id = |name: &String| match ids.get(name) {
+    fn from_descriptor(method: &MethodDescriptorProto, ids: &HashMap<String, Kind>) -> Self {
+        let id = |name: &str| match ids.get(name) {
             Some(Kind::Message(id)) => *id,
-            _ => unreachable!("methods take and answer messages"),
+            _ => unreachable!("requests and responses are messages"),
         };
         Self {
-            input: id(&method.input_type),
-            output: id(&method.output_type),
-            client_streams: method.client_streaming,
-            server_streams: method.server_streaming,
+            input: id(method.input_type()),
+            output: id(method.output_type()),
+            client_streams: method.client_streaming(),
+            server_streams: method.server_streaming(),
         }
     }
 }
@@ -228,125 +238,31 @@ impl Method {
 struct SymbolTable<'a> {
     /// Types by fully qualified name, with the leading dot that type references use.
     ids: HashMap<String, Kind>,
-    messages: Vec<(String, &'a MessageDescriptor)>,
+    messages: Vec<(String, &'a DescriptorProto)>,
     enums: Vec<Vec<(String, i32)>>,
 }
 
 impl<'a> SymbolTable<'a> {
-    fn add(&mut self, scope: &str, messages: &'a [MessageDescriptor], enums: &'a [EnumDescriptor]) {
+    fn add(
+        &mut self,
+        scope: &str,
+        messages: &'a [DescriptorProto],
+        enums: &'a [EnumDescriptorProto],
+    ) {
         for source in enums {
-            let values = source.value.iter().map(|value| (value.name.clone(), value.number));
+            let values = source.value.iter().map(|value| (value.name().to_owned(), value.number()));
             self.ids
-                .insert(format!("{scope}.{}", source.name), Kind::Enum(EnumId(self.enums.len())));
+                .insert(format!("{scope}.{}", source.name()), Kind::Enum(EnumId(self.enums.len())));
             self.enums.push(values.collect());
         }
         for source in messages {
-            let name = format!("{scope}.{}", source.name);
+            let name = format!("{scope}.{}", source.name());
             let id = MessageId(self.messages.len());
             self.messages.push((name[1..].to_owned(), source));
             self.ids.insert(name.clone(), Kind::Message(id));
             self.add(&name, &source.nested_type, &source.enum_type);
         }
     }
-}
-
-const LABEL_REPEATED: i32 = 3;
-/// Maximum number of fields in a message.
-pub(crate) const FIELDS_MAX: usize = 64;
-
-/// The parts of `google.protobuf.FileDescriptorSet` that are needed here.
-#[derive(Clone, PartialEq, prost::Message)]
-struct FileDescriptorSet {
-    #[prost(message, repeated, tag = "1")]
-    file: Vec<FileDescriptor>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct FileDescriptor {
-    #[prost(string, tag = "2")]
-    package: String,
-    #[prost(message, repeated, tag = "4")]
-    message_type: Vec<MessageDescriptor>,
-    #[prost(message, repeated, tag = "5")]
-    enum_type: Vec<EnumDescriptor>,
-    #[prost(message, repeated, tag = "6")]
-    service: Vec<ServiceDescriptor>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct MessageDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(message, repeated, tag = "2")]
-    field: Vec<FieldDescriptor>,
-    #[prost(message, repeated, tag = "3")]
-    nested_type: Vec<Self>,
-    #[prost(message, repeated, tag = "4")]
-    enum_type: Vec<EnumDescriptor>,
-    #[prost(message, repeated, tag = "8")]
-    oneof_decl: Vec<OneofDescriptor>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct FieldDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(int32, tag = "3")]
-    number: i32,
-    #[prost(int32, tag = "4")]
-    label: i32,
-    #[prost(int32, tag = "5")]
-    r#type: i32,
-    #[prost(string, tag = "6")]
-    type_name: String,
-    #[prost(int32, optional, tag = "9")]
-    oneof_index: Option<i32>,
-    #[prost(string, tag = "10")]
-    json_name: String,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct EnumDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(message, repeated, tag = "2")]
-    value: Vec<EnumValue>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct EnumValue {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(int32, tag = "2")]
-    number: i32,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct OneofDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct ServiceDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(message, repeated, tag = "2")]
-    method: Vec<MethodDescriptor>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct MethodDescriptor {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(string, tag = "2")]
-    input_type: String,
-    #[prost(string, tag = "3")]
-    output_type: String,
-    #[prost(bool, tag = "5")]
-    client_streaming: bool,
-    #[prost(bool, tag = "6")]
-    server_streaming: bool,
 }
 
 #[cfg(test)]
@@ -356,11 +272,12 @@ mod tests {
     #[test]
     fn a_method_leads_to_its_messages_and_their_fields() {
         let schema = Schema::get();
-        let watch = schema.method("etcdserverpb.Watch/Watch").expect("is there");
+        let watch = schema.method("etcdserverpb.Watch/Watch").expect("the method exists");
         assert!(watch.client_streams && watch.server_streams);
         let response = schema.message(watch.output);
         assert_eq!(response.name, "etcdserverpb.WatchResponse");
-        let field = response.fields.iter().find(|field| field.number == 5).expect("is there");
+        let field =
+            response.fields.iter().find(|field| field.number == 5).expect("the field exists");
         assert_eq!((&*field.name, &*field.json_name), ("compact_revision", "compactRevision"));
         assert!(schema.method("v3lockpb.Lock/Lock").is_some());
         assert!(schema.method("etcdserverpb.KV/Nope").is_none());
@@ -369,7 +286,8 @@ mod tests {
     #[test]
     fn nested_enums_and_groups_of_one_are_known() {
         let schema = Schema::get();
-        let compare = schema.message(schema.find("etcdserverpb.Compare").expect("is there"));
+        let compare =
+            schema.message(schema.find("etcdserverpb.Compare").expect("the message exists"));
         assert_eq!(compare.oneofs, ["target_union"]);
         let result = &compare.fields[0];
         let Kind::Enum(id) = result.kind else { panic!("{result:?}") };

@@ -74,8 +74,8 @@ fn write_scalar(field: &Field, value: FieldValue<'_>, text: &mut String) {
         }
         (_, FieldValue::Bytes(bytes)) => {
             let shown = &bytes[..bytes.len().min(SHOWN_MAX)];
-            let cut = if shown.len() < bytes.len() { "..." } else { "" };
-            write!(text, "{name}:\"{}\"{cut}", escape(shown))
+            let ellipsis = if shown.len() < bytes.len() { "..." } else { "" };
+            write!(text, "{name}:\"{}\"{ellipsis}", escape(shown))
         }
         (Kind::Bool, FieldValue::Number(number)) => write!(text, "{name}:{}", number != 0),
         (Kind::Enum(id), FieldValue::Number(number)) => {
@@ -121,7 +121,7 @@ mod tests {
 
     fn text(name: &str, message: &impl prost::Message) -> String {
         let id = Schema::get().find(&format!("etcdserverpb.{name}"));
-        describe(id.expect("a message of the schema"), &message.encode_to_vec())
+        describe(id.expect("the message is in the schema"), &message.encode_to_vec())
     }
 
     fn put(key: &[u8], value: usize) -> pb::PutRequest {

@@ -96,7 +96,7 @@ pub fn take_body(rest: &mut Bytes) -> Result<Bytes, DecodeError> {
 
 /// Returns prost's error for a missing varint, because `DecodeError` cannot be constructed outside prost.
 pub fn malformed() -> DecodeError {
-    decode_varint(&mut Bytes::new()).expect_err("nothing holds no varint")
+    decode_varint(&mut Bytes::new()).expect_err("an empty buffer is not a varint")
 }
 
 #[cfg(test)]

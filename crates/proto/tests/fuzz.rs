@@ -67,10 +67,10 @@ fn fuzzed_transactions_are_what_prost_decodes() {
     Target::new(DIRECTORY, "transactions").seeds(seeds).memory(64 << 10, 400).run(|input| {
         let bytes = Bytes::copy_from_slice(input);
         let depth = txn::depth(input);
-        let theirs = pb::TxnRequest::decode(bytes.clone());
-        let ours = txn::decode(bytes);
-        match (&ours, &theirs) {
-            (Ok(ours), Ok(theirs)) => assert_eq!(ours, theirs),
+        let by_prost = pb::TxnRequest::decode(bytes.clone());
+        let actual = txn::decode(bytes);
+        match (&actual, &by_prost) {
+            (Ok(actual), Ok(by_prost)) => assert_eq!(actual, by_prost),
             (Ok(_), Err(error)) => {
                 assert!(
                     error.to_string().contains("recursion limit"),
@@ -80,8 +80,8 @@ fn fuzzed_transactions_are_what_prost_decodes() {
             (Err(error), Ok(_)) => panic!("only prost takes it: {error}"),
             (Err(_), Err(_)) => {}
         }
-        match (as_go::rewrite(message, input), &ours) {
-            (Ok(read), Ok(ours)) => assert_eq!(txn::decode(read).as_ref(), Ok(ours)),
+        match (as_go::rewrite(message, input), &actual) {
+            (Ok(read), Ok(actual)) => assert_eq!(txn::decode(read).as_ref(), Ok(actual)),
             (Ok(read), Err(_)) => {
                 let read = txn::decode(read);
                 assert!(read.is_ok() || depth > txn::DEPTH_MAX, "Go takes it: {read:?}");
@@ -89,7 +89,7 @@ fn fuzzed_transactions_are_what_prost_decodes() {
             (Err(error), Ok(_)) => panic!("Go refuses it: {error}"),
             (Err(_), Err(_)) => {}
         }
-        match ours {
+        match actual {
             Ok(txn) => {
                 let again = txn::decode(txn.encode_to_vec().into());
                 assert_eq!(again.as_ref(), Ok(&txn), "encoded and decoded again");
@@ -103,13 +103,13 @@ fn fuzzed_transactions_are_what_prost_decodes() {
 /// Returns the request types, followed by the response types.
 fn messages() -> Vec<MessageId> {
     let schema = Schema::get();
-    let method = |path| schema.method(path).expect("it is listed");
+    let method = |path| schema.method(path).expect("a listed method exists");
     let inputs = schema.methods().map(|path| method(path).input);
     inputs.chain(schema.methods().map(|path| method(path).output)).collect()
 }
 
 /// Splits the input: the first byte selects the message type, and the rest is the message.
-fn chosen<'a>(ids: &[MessageId], input: &'a [u8]) -> Option<(MessageId, &'a [u8])> {
+fn split_input<'a>(ids: &[MessageId], input: &'a [u8]) -> Option<(MessageId, &'a [u8])> {
     let (first, rest) = input.split_first()?;
     Some((ids[usize::from(*first) % ids.len()], rest))
 }
@@ -119,8 +119,9 @@ fn names() -> Vec<Vec<u8>> {
     let fields = messages().into_iter().flat_map(|id| &schema.message(id).fields);
     let mut names: Vec<Vec<u8>> =
         fields.map(|field| format!("\"{}\":", field.name).into_bytes()).collect();
-    let marks = ["{", "}", "[", "]", ",", ":", "null", "true", "\"\\u00e9\"", "\"\\ud800\"", "1e3"];
-    names.extend(marks.map(|mark| mark.as_bytes().to_vec()));
+    let tokens =
+        ["{", "}", "[", "]", ",", ":", "null", "true", "\"\\u00e9\"", "\"\\ud800\"", "1e3"];
+    names.extend(tokens.map(|token| token.as_bytes().to_vec()));
     names
 }
 
@@ -132,7 +133,7 @@ fn text_of(id: MessageId, wire: &[u8]) -> Result<Vec<u8>, Malformed> {
     Ok(out)
 }
 
-fn place_of(ids: &[MessageId], name: &str) -> u8 {
+fn index_of(ids: &[MessageId], name: &str) -> u8 {
     let id = Schema::get().find(name).unwrap();
     ids.iter().position(|known| *known == id).unwrap() as u8
 }
@@ -156,14 +157,14 @@ fn fuzzed_json_that_is_taken_reads_back_the_same() {
             r#"{"name":"r\u00e9\ud83d\ude00","perm":{"permType":2}}"#,
         ),
     ] {
-        seeds.push([&[place_of(&ids, name)], text.as_bytes()].concat());
+        seeds.push([&[index_of(&ids, name)], text.as_bytes()].concat());
     }
     let txn =
         text_of(Schema::get().find("etcdserverpb.TxnRequest").unwrap(), &nested(3).encode_to_vec());
-    seeds.push([vec![place_of(&ids, "etcdserverpb.TxnRequest")], txn.unwrap()].concat());
+    seeds.push([vec![index_of(&ids, "etcdserverpb.TxnRequest")], txn.unwrap()].concat());
     Target::new(DIRECTORY, "json").seeds(seeds).dictionary(&names()).memory(64 << 10, 64).run(
         |input| {
-            let Some((id, text)) = chosen(&ids, input) else { return 0 };
+            let Some((id, text)) = split_input(&ids, input) else { return 0 };
             let whole = Scanner::default().push(text);
             let mut parts = Scanner::default();
             let mut end = Ok(None);
@@ -182,7 +183,8 @@ fn fuzzed_json_that_is_taken_reads_back_the_same() {
             };
             match json::decode(id, text) {
                 Ok(wire) => {
-                    let again = text_of(id, &wire).expect("what was made here is a message");
+                    let again =
+                        text_of(id, &wire).expect("the JSON decoder produces valid protobuf");
                     assert_eq!(json::decode(id, &again).as_ref(), Ok(&wire));
                     shape(&[wire.len(), usize::from(input[0])])
                 }
@@ -195,14 +197,14 @@ fn fuzzed_json_that_is_taken_reads_back_the_same() {
 #[test]
 fn fuzzed_messages_become_json_in_pieces_as_in_one() {
     let ids = messages();
-    let place = place_of(&ids, "etcdserverpb.TxnRequest");
-    let seeds = [1, 2, 5].map(|levels| [vec![place], nested(levels).encode_to_vec()].concat());
+    let type_index = index_of(&ids, "etcdserverpb.TxnRequest");
+    let seeds = [1, 2, 5].map(|levels| [vec![type_index], nested(levels).encode_to_vec()].concat());
     // A one-byte number can expand to a 30-byte name.
     Target::new(DIRECTORY, "messages").seeds(seeds).memory(64 << 10, 400).run(|input| {
-        let Some((id, wire)) = chosen(&ids, input) else { return 0 };
+        let Some((id, wire)) = split_input(&ids, input) else { return 0 };
         let whole = text_of(id, wire);
-        let cut = usize::from(input[0]) % (wire.len() + 1);
-        let (first, second) = wire.split_at(cut);
+        let split = usize::from(input[0]) % (wire.len() + 1);
+        let (first, second) = wire.split_at(split);
         let in_parts = || {
             let mut encoder = Encoder::new(id, Escape::Html);
             let mut out = Vec::new();

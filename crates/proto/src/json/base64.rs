@@ -15,7 +15,9 @@ static URL_UNPADDED: GeneralPurpose = engine(&URL_SAFE, false);
 pub(super) fn encode(bytes: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + bytes.len().div_ceil(3) * 4, 0);
-    STANDARD_PADDED.encode_slice(bytes, &mut out[start..]).expect("four letters for three bytes");
+    STANDARD_PADDED
+        .encode_slice(bytes, &mut out[start..])
+        .expect("the buffer has four characters for every three bytes");
 }
 
 /// Decodes `text` and appends the bytes to `out`. Returns `None` if it is not valid base64.
@@ -62,7 +64,7 @@ mod tests {
                 (0..length).map(|byte| byte.wrapping_mul(37).wrapping_add(length)).collect();
             let mut text = Vec::new();
             encode(&bytes, &mut text);
-            let text = String::from_utf8(text).expect("ASCII");
+            let text = String::from_utf8(text).expect("base64 is ASCII");
             assert_eq!(decoded(&text).as_ref(), Some(&bytes), "{text}");
             assert_eq!(decoded(text.trim_end_matches('=')), Some(bytes), "{text} without padding");
         }

@@ -52,9 +52,9 @@ struct SeenFields {
 /// Sets bit `index`. Returns false if it was already set.
 fn mark(seen: &mut u64, index: usize) -> bool {
     let bit = 1_u64 << index;
-    let fresh = *seen & bit == 0;
+    let is_first = *seen & bit == 0;
     *seen |= bit;
-    fresh
+    is_first
 }
 
 impl<'a> Decoder<'a> {
@@ -120,7 +120,7 @@ impl<'a> Decoder<'a> {
         }
         let is_length_delimited =
             matches!(field.kind, Kind::String | Kind::Bytes | Kind::Message(_));
-        let place =
+        let position =
             if is_length_delimited { FieldPosition::Element } else { FieldPosition::Packed };
         let before = self.wire.bytes.len();
         let packed = (!is_length_delimited).then(|| {
@@ -129,7 +129,7 @@ impl<'a> Decoder<'a> {
         });
         let elements = self.wire.bytes.len();
         while self.cursor.peek().ok_or(Error::UnexpectedEnd)? != b']' {
-            self.value(field, place)?;
+            self.value(field, position)?;
         }
         self.cursor.next()?;
         if let Some(packed) = packed {
@@ -144,7 +144,7 @@ impl<'a> Decoder<'a> {
         Ok(())
     }
 
-    fn value(&mut self, field: &Field, place: FieldPosition) -> Result<(), Error> {
+    fn value(&mut self, field: &Field, position: FieldPosition) -> Result<(), Error> {
         if let Kind::Message(id) = field.kind {
             encode_key(field.number, WireType::LengthDelimited, &mut self.wire.bytes);
             let body = self.wire.open();
@@ -153,7 +153,7 @@ impl<'a> Decoder<'a> {
             return Ok(());
         }
         let token = self.cursor.next()?;
-        match self.scalar(field, place, &token) {
+        match self.scalar(field, position, &token) {
             Some(()) => Ok(()),
             None => Err(self.cursor.error(
                 token.offset,
@@ -167,16 +167,16 @@ impl<'a> Decoder<'a> {
     }
 
     /// Encodes a scalar. Returns `None` if the token is not a valid value for the field.
-    fn scalar(&mut self, field: &Field, place: FieldPosition, token: &Token<'a>) -> Option<()> {
+    fn scalar(&mut self, field: &Field, position: FieldPosition, token: &Token<'a>) -> Option<()> {
         let number = match (field.kind, &token.kind) {
             (Kind::String, TokenKind::String(text)) => {
-                self.bytes(field, place, text.as_bytes());
+                self.bytes(field, position, text.as_bytes());
                 return Some(());
             }
             (Kind::Bytes, TokenKind::String(text)) => {
                 let mut bytes = Vec::new();
                 base64::decode(text, &mut bytes)?;
-                self.bytes(field, place, &bytes);
+                self.bytes(field, position, &bytes);
                 return Some(());
             }
             (Kind::Bool, TokenKind::Bool(value)) => u64::from(*value),
@@ -193,12 +193,12 @@ impl<'a> Decoder<'a> {
             }
             _ => return None,
         };
-        self.number(field, place, number);
+        self.number(field, position, number);
         Some(())
     }
 
-    fn bytes(&mut self, field: &Field, place: FieldPosition, bytes: &[u8]) {
-        if place == FieldPosition::Single && bytes.is_empty() && !field.has_presence() {
+    fn bytes(&mut self, field: &Field, position: FieldPosition, bytes: &[u8]) {
+        if position == FieldPosition::Single && bytes.is_empty() && !field.has_presence() {
             return;
         }
         encode_key(field.number, WireType::LengthDelimited, &mut self.wire.bytes);
@@ -206,11 +206,11 @@ impl<'a> Decoder<'a> {
         self.wire.bytes.extend_from_slice(bytes);
     }
 
-    fn number(&mut self, field: &Field, place: FieldPosition, number: u64) {
-        if place == FieldPosition::Single && number == 0 && !field.has_presence() {
+    fn number(&mut self, field: &Field, position: FieldPosition, number: u64) {
+        if position == FieldPosition::Single && number == 0 && !field.has_presence() {
             return;
         }
-        if place != FieldPosition::Packed {
+        if position != FieldPosition::Packed {
             encode_key(field.number, WireType::Varint, &mut self.wire.bytes);
         }
         encode_varint(number, &mut self.wire.bytes);

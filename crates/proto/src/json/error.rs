@@ -15,7 +15,7 @@ pub enum Error {
         /// The first unexpected byte.
         byte: u8,
         /// The context in Go's words, such as `after object key`.
-        place: String,
+        context: String,
     },
     /// The input ends before the second half of a surrogate pair.
     TruncatedEscape,
@@ -72,8 +72,8 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::UnexpectedEnd => f.write_str("unexpected EOF"),
-            Self::Character { byte, place } => {
-                write!(f, "invalid character {} {place}", quoted(*byte))
+            Self::Character { byte, context } => {
+                write!(f, "invalid character {} {context}", quoted(*byte))
             }
             Self::TruncatedEscape => f.write_str("proto: unexpected EOF"),
             Self::TooNested => f.write_str("proto: exceeded max recursion depth"),

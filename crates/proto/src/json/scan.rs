@@ -71,19 +71,19 @@ impl Scanner {
     /// # Errors
     /// [`Error::Character`] for the first byte that is not valid JSON.
     pub fn push(&mut self, bytes: &[u8]) -> Result<Option<usize>, Error> {
-        let mut place = 0;
-        while let Some(&byte) = bytes.get(place) {
+        let mut offset = 0;
+        while let Some(&byte) = bytes.get(offset) {
             if self.state == State::InString {
-                place += unescaped_len(&bytes[place..]);
-                let Some(&byte) = bytes.get(place) else { break };
+                offset += unescaped_len(&bytes[offset..]);
+                let Some(&byte) = bytes.get(offset) else { break };
                 self.step(byte)?;
-                place += 1;
+                offset += 1;
             } else {
                 self.started |= !is_space(byte);
-                place += usize::from(self.step(byte)?);
+                offset += usize::from(self.step(byte)?);
             }
             if self.state == State::After && self.open.is_empty() {
-                return Ok(Some(place));
+                return Ok(Some(offset));
             }
         }
         Ok(None)
@@ -224,14 +224,14 @@ fn literal(word: &'static str, at: usize, byte: u8) -> Result<State, Error> {
     if byte != expected {
         return Err(Error::Character {
             byte,
-            place: format!("in literal {word} (expecting '{}')", char::from(expected)),
+            context: format!("in literal {word} (expecting '{}')", char::from(expected)),
         });
     }
     Ok(if at + 1 == word.len() { State::After } else { State::Literal(word, at + 1) })
 }
 
-fn invalid_character<T>(byte: u8, place: &str) -> Result<T, Error> {
-    Err(Error::Character { byte, place: place.to_owned() })
+fn invalid_character<T>(byte: u8, context: &str) -> Result<T, Error> {
+    Err(Error::Character { byte, context: context.to_owned() })
 }
 
 /// Returns the number of leading string bytes that need no special handling.
@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn what_is_no_json_is_refused_in_go_s_words() {
-        for (text, place) in [
+        for (text, context) in [
             ("x", "'x' looking for beginning of value"),
             ("{x", "'x' looking for beginning of object key string"),
             ("{\"a\":1,}", "'}' looking for beginning of object key string"),
@@ -315,7 +315,7 @@ mod tests {
             ("'", "'\\'' looking for beginning of value"),
             ("[\u{e9}", "'\u{c3}' looking for beginning of value"),
         ] {
-            assert_eq!(end(text), Err(format!("invalid character {place}")), "{text}");
+            assert_eq!(end(text), Err(format!("invalid character {context}")), "{text}");
         }
     }
 
@@ -324,7 +324,8 @@ mod tests {
         let deep = "[".repeat(DEPTH_MAX);
         assert_eq!(Scanner::default().push(deep.as_bytes()), Ok(None));
         let deeper = "[".repeat(DEPTH_MAX + 1);
-        let refused = Scanner::default().push(deeper.as_bytes()).expect_err("too deep");
+        let refused =
+            Scanner::default().push(deeper.as_bytes()).expect_err("the nesting exceeds the limit");
         assert_eq!(refused.to_string(), "invalid character '[' exceeded max depth");
     }
 }

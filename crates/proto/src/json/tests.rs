@@ -10,7 +10,7 @@ use crate::mvccpb::{Event, KeyValue};
 use crate::schema::{Field, Kind, MessageId, Schema};
 
 fn id(name: &str) -> MessageId {
-    Schema::get().find(name).expect("a message of etcd")
+    Schema::get().find(name).expect("the message is in the schema")
 }
 
 fn to_wire(name: &str, text: &str) -> Result<Vec<u8>, String> {
@@ -20,7 +20,7 @@ fn to_wire(name: &str, text: &str) -> Result<Vec<u8>, String> {
 /// Decodes a range request from JSON.
 fn range(text: &str) -> Result<pb::RangeRequest, String> {
     to_wire("etcdserverpb.RangeRequest", text)
-        .map(|wire| pb::RangeRequest::decode(&*wire).expect("what was decoded is a message"))
+        .map(|wire| pb::RangeRequest::decode(&*wire).expect("the output is valid protobuf"))
 }
 
 fn to_json(name: &str, wire: &[u8]) -> String {
@@ -30,9 +30,9 @@ fn to_json(name: &str, wire: &[u8]) -> String {
 fn to_json_with(name: &str, wire: &[u8], escape: Escape) -> String {
     let mut encoder = Encoder::new(id(name), escape);
     let mut out = Vec::new();
-    encoder.push(wire, &mut out).expect("a message");
-    encoder.finish(&mut out).expect("a whole one");
-    String::from_utf8(out).expect("JSON is text")
+    encoder.push(wire, &mut out).expect("the input is valid protobuf");
+    encoder.finish(&mut out).expect("the message is complete");
+    String::from_utf8(out).expect("JSON is UTF-8")
 }
 
 #[test]
@@ -77,16 +77,17 @@ fn enums_are_read_by_name_or_number_and_an_unknown_name_is_none() {
     assert!(order("\"1\"").is_ok_and(|order| order == 0));
     assert!(order("2147483648").is_err());
     let text = r#"{"createRequest":{"filters":["NOPUT","x",1,"NODELETE"]}}"#;
-    let wire = to_wire("etcdserverpb.WatchRequest", text).expect("a request");
-    let request = pb::WatchRequest::decode(&*wire).expect("a message").request_union;
+    let wire = to_wire("etcdserverpb.WatchRequest", text).expect("the JSON is a valid request");
+    let request =
+        pb::WatchRequest::decode(&*wire).expect("the input is valid protobuf").request_union;
     let Some(pb::watch_request::RequestUnion::CreateRequest(create)) = request else {
         panic!("{request:?}")
     };
     assert_eq!(create.filters, [0, 1, 1]);
-    for nothing in ["[]", r#"["x","y"]"#] {
-        let text = format!(r#"{{"createRequest":{{"key":"YQ","filters":{nothing}}}}}"#);
+    for ignored_filters in ["[]", r#"["x","y"]"#] {
+        let text = format!(r#"{{"createRequest":{{"key":"YQ","filters":{ignored_filters}}}}}"#);
         let wire = to_wire("etcdserverpb.WatchRequest", &text);
-        assert_eq!(wire.as_deref(), Ok(b"\x0a\x03\x0a\x01a".as_slice()), "{nothing}");
+        assert_eq!(wire.as_deref(), Ok(b"\x0a\x03\x0a\x01a".as_slice()), "{ignored_filters}");
     }
 }
 
@@ -111,7 +112,8 @@ fn what_is_json_but_no_such_message_is_refused_in_go_s_words() {
         assert_eq!(range(text), Err(format!("proto: {expected}")), "{text}");
     }
     let bytes = b"{\"x\":\"\xff\"}";
-    let refused = decode(id("etcdserverpb.RangeRequest"), bytes).expect_err("no UTF-8");
+    let refused =
+        decode(id("etcdserverpb.RangeRequest"), bytes).expect_err("invalid UTF-8 is rejected");
     assert_eq!(refused.to_string(), "proto: syntax error (line 1:6): invalid UTF-8 in string");
 }
 
@@ -120,8 +122,9 @@ fn of_a_oneof_one_field_may_be_set_and_null_sets_none() {
     let compare = |text: &str| to_wire("etcdserverpb.Compare", text);
     let expected = "proto: (line 1:14): error parsing \"lease\", oneof etcdserverpb.Compare.target_union is already set";
     assert_eq!(compare(r#"{"version":1,"lease":2}"#), Err(expected.to_owned()));
-    let wire = compare(r#"{"version":null,"value":"","lease":null}"#).expect("one");
-    let target = pb::Compare::decode(&*wire).expect("a message").target_union;
+    let wire = compare(r#"{"version":null,"value":"","lease":null}"#)
+        .expect("only one field of the oneof is set");
+    let target = pb::Compare::decode(&*wire).expect("the input is valid protobuf").target_union;
     // Unlike other fields, a oneof field is set even to its zero value.
     assert_eq!(target, Some(pb::compare::TargetUnion::Value(Default::default())));
 }
@@ -129,7 +132,8 @@ fn of_a_oneof_one_field_may_be_set_and_null_sets_none() {
 #[test]
 fn lists_hold_values_and_no_null() {
     let member = |text: &str| to_wire("etcdserverpb.MemberAddRequest", text);
-    let wire = member(r#"{"peerURLs":["http://a","b\n"],"isLearner":true}"#).expect("one");
+    let wire = member(r#"{"peerURLs":["http://a","b\n"],"isLearner":true}"#)
+        .expect("only one field of the oneof is set");
     let expected = pb::MemberAddRequest {
         peer_ur_ls: vec!["http://a".into(), "b\n".into()],
         is_learner: true,
@@ -167,7 +171,11 @@ fn nesting_is_bounded_on_both_sides() {
     // In a debug build, this nesting needs more stack than a test thread has. Use the stack size of the server's
     // threads.
     let thread = std::thread::Builder::new().stack_size(8 << 20);
-    thread.spawn(nest_too_deep).expect("a thread").join().expect("no panic");
+    thread
+        .spawn(nest_too_deep)
+        .expect("the thread starts")
+        .join()
+        .expect("the thread does not panic");
 }
 
 fn nest_too_deep() {
@@ -195,8 +203,8 @@ fn logs_have_names_in_lower_camel_case() {
     let response = pb::TxnResponse { header: Some(header), ..Default::default() }.encode_to_vec();
     let mut encoder = Encoder::new(id("etcdserverpb.TxnResponse"), Escape::Html).in_camel_case();
     let mut out = Vec::new();
-    encoder.push(&response, &mut out).expect("a message");
-    encoder.finish(&mut out).expect("a whole one");
+    encoder.push(&response, &mut out).expect("the input is valid protobuf");
+    encoder.finish(&mut out).expect("the message is complete");
     assert_eq!(out, br#"{"header":{"clusterId":"1"}}"#);
 }
 
@@ -256,15 +264,17 @@ fn a_message_in_pieces_is_written_as_in_one() {
     for size in [1, 2, 3, 7, 64, wire.len()] {
         let mut encoder = Encoder::new(id("etcdserverpb.RangeResponse"), Escape::Plain);
         let mut out = Vec::new();
-        for piece in wire.chunks(size) {
-            encoder.push(piece, &mut out).expect("a message");
+        for chunk in wire.chunks(size) {
+            encoder.push(chunk, &mut out).expect("the input is valid protobuf");
         }
-        encoder.finish(&mut out).expect("a whole one");
+        encoder.finish(&mut out).expect("the message is complete");
         assert_eq!(String::from_utf8(out).as_ref(), Ok(&whole), "pieces of {size}");
     }
-    let mut cut = Encoder::new(id("etcdserverpb.RangeResponse"), Escape::Plain);
-    cut.push(&wire[..wire.len() - 1], &mut Vec::new()).expect("so far");
-    assert_eq!(cut.finish(&mut Vec::new()), Err(Malformed));
+    let mut truncated = Encoder::new(id("etcdserverpb.RangeResponse"), Escape::Plain);
+    truncated
+        .push(&wire[..wire.len() - 1], &mut Vec::new())
+        .expect("a prefix of a message is accepted");
+    assert_eq!(truncated.finish(&mut Vec::new()), Err(Malformed));
 }
 
 #[test]
@@ -298,36 +308,36 @@ fn messages_of_the_other_packages_are_known() {
 }
 
 /// Generates a random JSON message with at most `depth` further levels of nesting.
-fn message_text(chance: &mut Rng, id: MessageId, depth: usize) -> String {
+fn message_text(rng: &mut Rng, id: MessageId, depth: usize) -> String {
     let message = Schema::get().message(id);
     let mut members = Vec::new();
     let mut oneofs = 0_u64;
     for field in &message.fields {
-        let taken = field.oneof.is_some_and(|oneof| oneofs & 1 << oneof != 0);
+        let is_oneof_set = field.oneof.is_some_and(|oneof| oneofs & 1 << oneof != 0);
         let nested = matches!(field.kind, Kind::Message(_));
-        if taken || (nested && depth == 0) || chance.below(3) == 0 {
+        if is_oneof_set || (nested && depth == 0) || rng.below(3) == 0 {
             continue;
         }
         oneofs |= field.oneof.map_or(0, |oneof| 1 << oneof);
-        let name = if chance.below(2) == 0 { &field.name } else { &field.json_name };
-        members.push(format!("\"{name}\":{}", field_text(chance, field, depth)));
+        let name = if rng.below(2) == 0 { &field.name } else { &field.json_name };
+        members.push(format!("\"{name}\":{}", field_text(rng, field, depth)));
     }
-    let separator = chance.pick(&[",", " ,\n", ",\t"]);
+    let separator = rng.pick(&[",", " ,\n", ",\t"]);
     format!("{{{}}}", members.join(separator))
 }
 
-fn field_text(chance: &mut Rng, field: &Field, depth: usize) -> String {
+fn field_text(rng: &mut Rng, field: &Field, depth: usize) -> String {
     if !field.repeated {
-        return value_text(chance, field, depth);
+        return value_text(rng, field, depth);
     }
-    let values: Vec<_> = (0..chance.below(4)).map(|_| value_text(chance, field, depth)).collect();
+    let values: Vec<_> = (0..rng.below(4)).map(|_| value_text(rng, field, depth)).collect();
     format!("[{}]", values.join(", "))
 }
 
-fn value_text(chance: &mut Rng, field: &Field, depth: usize) -> String {
-    let small = chance.below(3) as u64;
-    let any = chance.next_u64() >> chance.below(64);
-    let number = chance.pick(&[small, any]);
+fn value_text(rng: &mut Rng, field: &Field, depth: usize) -> String {
+    let small = rng.below(3) as u64;
+    let any = rng.next_u64() >> rng.below(64);
+    let number = rng.pick(&[small, any]);
     match field.kind {
         Kind::Bool => (number % 2 == 1).to_string(),
         Kind::Int32 | Kind::Enum(_) => (number as i32).to_string(),
@@ -335,18 +345,18 @@ fn value_text(chance: &mut Rng, field: &Field, depth: usize) -> String {
         Kind::Int64 => format!("\"{}\"", number as i64),
         Kind::Uint64 => number.to_string(),
         Kind::String => {
-            chance.pick(&[r#""""#, r#""\u00e9\ud83d\ude00\n""#, r#""<a&b>""#, "\"é\""]).to_string()
+            rng.pick(&[r#""""#, r#""\u00e9\ud83d\ude00\n""#, r#""<a&b>""#, "\"é\""]).to_string()
         }
-        Kind::Bytes => chance.pick(&[r#""""#, r#""YWJj""#, r#""-_8""#, r#""YQ==""#]).to_string(),
-        Kind::Message(id) => message_text(chance, id, depth - 1),
+        Kind::Bytes => rng.pick(&[r#""""#, r#""YWJj""#, r#""-_8""#, r#""YQ==""#]).to_string(),
+        Kind::Message(id) => message_text(rng, id, depth - 1),
     }
 }
 
 fn json_of(id: MessageId, wire: &[u8]) -> Vec<u8> {
     let mut encoder = Encoder::new(id, Escape::Plain);
     let mut out = Vec::new();
-    encoder.push(wire, &mut out).expect("a message");
-    encoder.finish(&mut out).expect("a whole one");
+    encoder.push(wire, &mut out).expect("the input is valid protobuf");
+    encoder.finish(&mut out).expect("the message is complete");
     out
 }
 
@@ -363,14 +373,14 @@ fn messages_by_chance_come_back_as_they_were() {
         "v3electionpb.ProclaimRequest",
         "etcdserverpb.HashKVResponse",
     ];
-    let mut chance = Rng::for_test("messages by chance");
+    let mut rng = Rng::for_test("messages by chance");
     for _ in 0..2000 {
-        let id = id(chance.pick(&names));
-        let text = message_text(&mut chance, id, 4);
+        let id = id(rng.pick(&names));
+        let text = message_text(&mut rng, id, 4);
         let mut scanner = Scanner::default();
         assert_eq!(scanner.push(text.as_bytes()), Ok(Some(text.len())), "{text}");
         let wire = decode(id, text.as_bytes()).unwrap_or_else(|error| panic!("{error}: {text}"));
-        let again = json_of(id, &wire);
-        assert_eq!(decode(id, &again), Ok(wire), "{text}");
+        let round_trip = json_of(id, &wire);
+        assert_eq!(decode(id, &round_trip), Ok(wire), "{text}");
     }
 }

@@ -55,22 +55,22 @@ impl<'a> Cursor<'a> {
     /// A string is invalid, or the text has ended.
     pub(super) fn next(&mut self) -> Result<Token<'a>, Error> {
         let first = self.peek().ok_or(Error::UnexpectedEnd)?;
-        let place = self.at;
+        let start = self.at;
         let kind = match first {
             b'{' => TokenKind::ObjectOpen,
             b'}' => TokenKind::ObjectClose,
             b'[' => TokenKind::ArrayOpen,
             b']' => TokenKind::ArrayClose,
-            b'"' => return self.string(place),
+            b'"' => return self.string(start),
             b'n' => TokenKind::Null,
             b't' | b'f' => TokenKind::Bool(first == b't'),
             _ => TokenKind::Number,
         };
         let word = |byte: &u8| matches!(byte, b'-' | b'+' | b'.') || byte.is_ascii_alphanumeric();
-        let rest = &self.text[place..];
+        let rest = &self.text[start..];
         let length = rest.iter().take_while(|byte| word(byte)).count().max(1);
         self.at += length;
-        Ok(Token { kind, offset: place, raw: &rest[..length] })
+        Ok(Token { kind, offset: start, raw: &rest[..length] })
     }
 
     /// Skips one value.
@@ -88,9 +88,9 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Builds an error with the line and column of the offset `place`.
-    pub(super) fn error(&self, place: usize, problem: Problem) -> Error {
-        let before = &self.text[..place];
+    /// Builds an error with the line and column of the offset `start`.
+    pub(super) fn error(&self, start: usize, problem: Problem) -> Error {
+        let before = &self.text[..start];
         let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
         let begin = before.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         // Each invalid UTF-8 byte counts as one character, as in Go.
@@ -100,29 +100,29 @@ impl<'a> Cursor<'a> {
         Error::At { line, column, problem }
     }
 
-    fn string(&mut self, place: usize) -> Result<Token<'a>, Error> {
-        let mut at = place + 1;
-        let mut whole = Cow::Borrowed("");
+    fn string(&mut self, start: usize) -> Result<Token<'a>, Error> {
+        let mut at = start + 1;
+        let mut decoded = Cow::Borrowed("");
         loop {
             let rest = self.text.get(at..).unwrap_or_default();
             let run = rest.iter().position(|byte| matches!(byte, b'"' | b'\\'));
             let run = &rest[..run.ok_or(Error::UnexpectedEnd)?];
-            let run = std::str::from_utf8(run).map_err(|_| self.error(place, Problem::Utf8))?;
-            whole += run;
+            let run = std::str::from_utf8(run).map_err(|_| self.error(start, Problem::Utf8))?;
+            decoded += run;
             at += run.len();
             if self.text[at] == b'"' {
                 break;
             }
-            let (character, length) = self.escape(place, at)?;
-            whole.to_mut().push(character);
+            let (character, length) = self.escape(start, at)?;
+            decoded.to_mut().push(character);
             at += length;
         }
         self.at = at + 1;
-        Ok(Token { kind: TokenKind::String(whole), offset: place, raw: &self.text[place..=at] })
+        Ok(Token { kind: TokenKind::String(decoded), offset: start, raw: &self.text[start..=at] })
     }
 
-    /// Decodes the escape sequence at `at`, and returns its character and its length. The string starts at `place`.
-    fn escape(&self, place: usize, at: usize) -> Result<(char, usize), Error> {
+    /// Decodes the escape sequence at `at`, and returns its character and its length. The string starts at `start`.
+    fn escape(&self, start: usize, at: usize) -> Result<(char, usize), Error> {
         let rest = &self.text[at..];
         let simple = match rest.get(1).ok_or(Error::UnexpectedEnd)? {
             b'b' => '\u{8}',
@@ -130,13 +130,13 @@ impl<'a> Cursor<'a> {
             b'n' => '\n',
             b'r' => '\r',
             b't' => '\t',
-            b'u' => return self.unicode_escape(place, rest),
+            b'u' => return self.unicode_escape(start, rest),
             other => char::from(*other),
         };
         Ok((simple, 2))
     }
 
-    fn unicode_escape(&self, place: usize, rest: &[u8]) -> Result<(char, usize), Error> {
+    fn unicode_escape(&self, start: usize, rest: &[u8]) -> Result<(char, usize), Error> {
         let first = utf16_code_unit(rest).ok_or(Error::UnexpectedEnd)?;
         if let Some(character) = char::from_u32(first) {
             return Ok((character, 6));
@@ -148,7 +148,7 @@ impl<'a> Cursor<'a> {
         });
         match pair {
             Some(character) => Ok((character, 12)),
-            None => Err(self.error(place, Problem::Escape(excerpt(next)))),
+            None => Err(self.error(start, Problem::Escape(excerpt(next)))),
         }
     }
 }
@@ -166,11 +166,11 @@ pub(super) fn parse_integer(text: &[u8]) -> Option<String> {
         Some(rest) => (true, rest),
         None => (false, text),
     };
-    let (whole, rest) = match rest.strip_prefix(b"0") {
+    let (integer, rest) = match rest.strip_prefix(b"0") {
         Some(rest) => (&b""[..], rest),
         None => split_digits(rest),
     };
-    if whole.is_empty() && rest.len() == text.len() - usize::from(negative) {
+    if integer.is_empty() && rest.len() == text.len() - usize::from(negative) {
         return None;
     }
     let (fraction, rest) = match rest.strip_prefix(b".").map(split_digits) {
@@ -184,7 +184,7 @@ pub(super) fn parse_integer(text: &[u8]) -> Option<String> {
         return None;
     }
     let zeros = fraction.iter().rev().take_while(|digit| **digit == b'0').count();
-    let digits = apply_exponent(whole, &fraction[..fraction.len() - zeros], exponent)?;
+    let digits = apply_exponent(integer, &fraction[..fraction.len() - zeros], exponent)?;
     Some(if negative && digits != "0" { format!("-{digits}") } else { digits })
 }
 
@@ -194,38 +194,41 @@ fn split_digits(text: &[u8]) -> (&[u8], &[u8]) {
 
 /// Splits a leading exponent off `text`. Returns its sign and digits, and the remaining text.
 fn exponent(text: &[u8]) -> Option<(&str, &[u8])> {
-    let [b'e' | b'E', behind @ ..] = text else { return Some(("", text)) };
-    if behind.is_empty() {
+    let [b'e' | b'E', suffix @ ..] = text else { return Some(("", text)) };
+    if suffix.is_empty() {
         return Some(("", text));
     }
-    let sign = usize::from(matches!(behind[0], b'+' | b'-'));
-    if behind.len() == sign {
+    let sign = usize::from(matches!(suffix[0], b'+' | b'-'));
+    if suffix.len() == sign {
         return None;
     }
-    let (digits, rest) = split_digits(&behind[sign..]);
+    let (digits, rest) = split_digits(&suffix[sign..]);
     let length = sign + digits.len();
-    Some((std::str::from_utf8(&behind[..length]).ok()?, rest))
+    Some((std::str::from_utf8(&suffix[..length]).ok()?, rest))
 }
 
 /// Shifts the decimal point by `exponent`. Returns `None` if the result is not integral, or has too many digits for any
 /// integer type.
-fn apply_exponent(whole: &[u8], fraction: &[u8], exponent: &str) -> Option<String> {
+fn apply_exponent(integer: &[u8], fraction: &[u8], exponent: &str) -> Option<String> {
     const DIGITS_MAX: usize = 20;
-    if whole.is_empty() && fraction.is_empty() {
+    if integer.is_empty() && fraction.is_empty() {
         return Some("0".to_owned());
     }
     let exponent: i32 = if exponent.is_empty() { 0 } else { exponent.parse().ok()? };
     let text = |digits: &[u8]| std::str::from_utf8(digits).map(str::to_owned).ok();
     let size = exponent.unsigned_abs() as usize;
     if exponent < 0 {
-        let kept = whole.len().checked_sub(size).filter(|_| fraction.is_empty())?;
-        return whole[kept..].iter().all(|digit| *digit == b'0').then(|| text(&whole[..kept]))?;
+        let remaining = integer.len().checked_sub(size).filter(|_| fraction.is_empty())?;
+        return integer[remaining..]
+            .iter()
+            .all(|digit| *digit == b'0')
+            .then(|| text(&integer[..remaining]))?;
     }
-    if fraction.len() > size || whole.len().saturating_add(size) > DIGITS_MAX {
+    if fraction.len() > size || integer.len().saturating_add(size) > DIGITS_MAX {
         return None;
     }
     let padding = "0".repeat(size - fraction.len());
-    Some(text(whole)? + &text(fraction)? + &padding)
+    Some(text(integer)? + &text(fraction)? + &padding)
 }
 
 #[cfg(test)]
