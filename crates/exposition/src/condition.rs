@@ -145,9 +145,9 @@ conditions! {
 pub fn render(text: &mut String, states: impl IntoIterator<Item = (Condition, bool)>) {
     let help = "1 while this member has the condition, otherwise 0. The label is the ID of the finding in etchedutl status.";
     let mut family = Family::new(text, METRIC, "gauge", help);
-    for (condition, holds) in states {
+    for (condition, is_true) in states {
         let severity = condition.severity().name();
         let labels = format!("condition=\"{}\",severity=\"{severity}\"", condition.id());
-        family.sample(&labels, u8::from(holds));
+        family.sample(&labels, u8::from(is_true));
     }
 }

@@ -80,7 +80,7 @@ mod tests {
             events.observe_leader(term, start);
         }
         events.observe_transfer(start);
-        for (seconds, wanted) in
+        for (seconds, expected) in
             [(10, "2 1 2 0"), (300, "0 0 2 290"), (3600, "0 0 1 3590"), (3610, "0 0 0")]
         {
             let later = Duration::from_secs(seconds);
@@ -88,7 +88,7 @@ mod tests {
             events.render(&mut text, start + later, SystemTime::UNIX_EPOCH + later);
             let samples = text.lines().filter(|line| !line.starts_with('#'));
             let values: Vec<_> = samples.filter_map(|line| line.split(' ').nth(1)).collect();
-            assert_eq!(values.join(" "), wanted);
+            assert_eq!(values.join(" "), expected);
         }
     }
 }

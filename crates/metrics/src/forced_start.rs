@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn a_forced_start_is_a_mistake_only_if_a_quorum_was_running() {
-        for (voters, running, wanted) in [
+        for (voters, running, expected) in [
             (&[][..], &[2][..], false),
             (&[1], &[2], false),
             (&[1, 2, 3], &[], false),
@@ -47,7 +47,7 @@ mod tests {
             let start = ForcedStart::default();
             start.set_former_voters(voters);
             running.iter().for_each(|id| start.observe_running(*id));
-            assert_eq!(start.has_removed_quorum(1), wanted, "{voters:?} {running:?}");
+            assert_eq!(start.has_removed_quorum(1), expected, "{voters:?} {running:?}");
         }
     }
 }

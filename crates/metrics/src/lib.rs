@@ -7,13 +7,13 @@
 
 pub mod events;
 pub mod forced_start;
-pub mod log_times;
-mod make;
 mod operation;
 pub mod peer_starts;
 pub mod peers;
 pub mod received;
 pub mod recent;
+mod register;
+pub mod wal_latency;
 
 use std::collections::HashSet;
 use std::sync::OnceLock;
@@ -32,7 +32,7 @@ use prometheus::{
 
 pub use operation::Operation;
 
-use make::{counter, counters, gauge, gauges, histogram, histograms, label_gauge};
+use register::{counter, counters, gauge, gauges, histogram, histograms, label_gauge};
 
 /// The content type of the metrics response, as in etcd.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores";
@@ -155,7 +155,7 @@ metrics! {
         "Time taken by one write to the WAL, excluding the fsync.", 0.001, 14);
     pub wal_fsync: Histogram = histogram(r, "etcd_disk_wal_fsync_duration_seconds",
         "Time taken by one fsync of the WAL.", 0.001, 14);
-    pub log_times: log_times::LogTimes = log_times::LogTimes::default();
+    pub log_times: wal_latency::WalLatency = wal_latency::WalLatency::default();
     pub backend_commit: Histogram = histogram(r, "etcd_disk_backend_commit_duration_seconds",
         "Time taken by one database commit.", 0.001, 14);
     pub backend_snapshot: Histogram = histogram(r, "etcd_disk_backend_snapshot_duration_seconds",
@@ -319,8 +319,8 @@ impl Metrics {
     /// number of distinct label values.
     pub fn count_client_request(&self, is_stream: bool, version: &str) {
         let kind = usize::from(is_stream);
-        match COMMON_VERSIONS.iter().position(|usual| *usual == version) {
-            Some(place) => self.common_requests[kind][place]
+        match COMMON_VERSIONS.iter().position(|common| *common == version) {
+            Some(position) => self.common_requests[kind][position]
                 .get_or_init(|| self.request_counter(kind, version))
                 .inc(),
             None => self.request_counter(kind, self.version_label(version)).inc(),
@@ -343,10 +343,10 @@ impl Metrics {
     }
 
     /// Records the duration of a read or of a proposal of this member.
-    pub fn observe_request(&self, what: TimedRequest, success: bool, took: Duration) {
+    pub fn observe_request(&self, request: TimedRequest, success: bool, took: Duration) {
         let success = usize::from(success);
-        let name = what.name();
-        self.requests[what.index()][success]
+        let name = request.name();
+        self.requests[request.index()][success]
             .get_or_init(|| self.request_family.with_label_values(&[SUCCESS[success], name]))
             .observe(took.as_secs_f64());
     }
@@ -361,7 +361,7 @@ impl Metrics {
         let success = usize::from(success);
         let took = took.as_secs_f64();
         match operation {
-            Operation::Common(place) => self.common_apply[place][success].observe(took),
+            Operation::Common(position) => self.common_apply[position][success].observe(took),
             Operation::Named(name) => {
                 self.apply.with_label_values(&["v3", name, SUCCESS[success]]).observe(took);
             }
@@ -395,7 +395,7 @@ impl Metrics {
         let mut out = Vec::with_capacity(64 << 10);
         TextEncoder::new()
             .encode(&self.registry.gather(), &mut out)
-            .expect("a vector takes all, and the families are well formed");
+            .expect("gathered metrics are well formed, and writing to a vector cannot fail");
         let mut text = String::new();
         let help = "Watch events sent to clients.";
         Family::new(&mut text, "etcd_debugging_mvcc_events_total", "counter", help)

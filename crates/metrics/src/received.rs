@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use prometheus::{Histogram, Registry};
 
-use super::make::{REGISTERED_ONCE, unregistered_histogram};
+use super::register::{REGISTERED_ONCE, unregistered_histogram};
 
 static SAVE: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Time taken to receive a snapshot and store it on disk.";

@@ -82,7 +82,7 @@ impl Raft for Inbox {
 /// The member.
 #[derive(Default)]
 struct Member {
-    me: u64,
+    local_id: u64,
     /// The sender of the last message.
     peer: u64,
     term: u64,
@@ -132,7 +132,7 @@ impl Member {
     fn message(&self, kind: MessageType) -> Message {
         Message {
             r#type: Some(kind as i32),
-            from: Some(self.me),
+            from: Some(self.local_id),
             to: Some(self.peer),
             term: Some(self.term),
             ..Message::default()
@@ -148,8 +148,8 @@ impl Member {
     }
 
     fn term_at(&self, index: u64) -> u64 {
-        let place = usize::try_from(index).unwrap_or(usize::MAX);
-        let entry = place.checked_sub(1).and_then(|place| self.log.get(place));
+        let position = usize::try_from(index).unwrap_or(usize::MAX);
+        let entry = position.checked_sub(1).and_then(|position| self.log.get(position));
         entry.and_then(|entry| entry.term).unwrap_or_default()
     }
 
@@ -166,7 +166,7 @@ impl Member {
             return response;
         }
         if !message.entries.is_empty() {
-            self.log.truncate(usize::try_from(index).expect("no longer than the log"));
+            self.log.truncate(usize::try_from(index).expect("the index is within the log"));
             self.log.extend(message.entries);
         }
         self.commit = message.commit.unwrap_or_default().min(self.last());
@@ -200,31 +200,31 @@ impl Member {
             let index = Some(self.last() + 1);
             self.log.push(Entry { term, index, ..entry });
         }
-        vec![self.news()]
+        vec![self.next_append()]
     }
 
     fn acknowledged(&mut self, message: &Message) -> Vec<Message> {
         let index = message.index.unwrap_or_default();
         if message.reject.unwrap_or_default() {
             self.next = message.reject_hint.unwrap_or_default() + 1;
-            return vec![self.news()];
+            return vec![self.next_append()];
         }
         if index <= self.commit || self.term_at(index) != self.term {
             return Vec::new();
         }
         self.commit = index;
-        vec![self.news()]
+        vec![self.next_append()]
     }
 
     /// Builds an append with the unsent entries and the commit index.
-    fn news(&mut self) -> Message {
+    fn next_append(&mut self) -> Message {
         let index = self.next - 1;
-        let place = usize::try_from(index).expect("no longer than the log");
+        let position = usize::try_from(index).expect("the index is within the log");
         self.next = self.last() + 1;
         Message {
             index: Some(index),
             log_term: Some(self.term_at(index)),
-            entries: self.log[place..].to_vec(),
+            entries: self.log[position..].to_vec(),
             commit: Some(self.commit),
             ..self.message(MessageType::MsgApp)
         }
@@ -238,23 +238,23 @@ impl Member {
 }
 
 /// Runs the member: handles incoming messages, and sends responses and heartbeats.
-async fn live(
+async fn run_member(
     mut member: Member,
     mut inbox: mpsc::UnboundedReceiver<Message>,
     transport: Arc<Transport>,
 ) {
-    let mut beats = tokio::time::interval(HEARTBEAT);
+    let mut heartbeats = tokio::time::interval(HEARTBEAT);
     loop {
         tokio::select! {
-            _ = beats.tick() => transport.send(member.heartbeat()),
+            _ = heartbeats.tick() => transport.send(member.heartbeat()),
             message = inbox.recv() => {
                 let Some(message) = message else { return };
                 let kind = MessageType::try_from(message.r#type.unwrap_or_default());
                 let kind = kind.map_or("unknown", |kind| kind.as_str_name());
                 println!("{kind} {} {}", message.index.unwrap_or_default(), message.entries.len());
-                let led = member.leads;
+                let was_leader = member.leads;
                 transport.send(member.step(message));
-                if member.leads && !led {
+                if member.leads && !was_leader {
                     send_snapshot(&member, &transport);
                 }
             }
@@ -305,10 +305,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         return Err("usage: voter LISTEN_ADDRESS ID CLUSTER_ID PEER_ID=PEER_URL...".into());
     };
     let id_of = |text: &str| u64::from_str_radix(text, 16);
-    let me = id_of(id)?;
+    let local_id = id_of(id)?;
     let listener = TcpListener::bind(listen).await?;
     let config = Config {
-        id: me,
+        id: local_id,
         cluster_id: id_of(cluster_id)?,
         urls: vec![format!("http://{listen}")],
         version: "3.7.1",
@@ -323,8 +323,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let (id, url) = peer.split_once('=').ok_or("a peer is ID=URL")?;
         transport.add_peer(id_of(id)?, &[url]);
     }
-    let member = Member { me, ..Member::default() };
-    tokio::spawn(live(member, inbox, Arc::clone(&transport)));
+    let member = Member { local_id, ..Member::default() };
+    tokio::spawn(run_member(member, inbox, Arc::clone(&transport)));
     loop {
         let (stream, _) = listener.accept().await?;
         stream.set_nodelay(true)?;

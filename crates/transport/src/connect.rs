@@ -66,10 +66,10 @@ type IdleConnection = (SendRequest<RequestBody>, Instant);
 impl IdleConnections {
     /// Takes the most recently used connection that is still open and has been idle for less than `idle_max`.
     pub(crate) fn take(&self, url: &str, idle_max: Duration) -> Option<SendRequest<RequestBody>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let kept = all.get_mut(url)?;
-        kept.retain(|(sender, since)| since.elapsed() < idle_max && !sender.is_closed());
-        kept.pop().map(|(sender, _)| sender)
+        let mut pools = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = pools.get_mut(url)?;
+        idle.retain(|(sender, since)| since.elapsed() < idle_max && !sender.is_closed());
+        idle.pop().map(|(sender, _)| sender)
     }
 
     pub(crate) fn close(&self, url: &str) {
@@ -77,14 +77,14 @@ impl IdleConnections {
     }
 
     pub(crate) fn put(&self, url: &str, sender: SendRequest<RequestBody>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, kept| {
-            kept.retain(|(sender, _)| !sender.is_closed());
-            !kept.is_empty()
+        let mut pools = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pools.retain(|_, idle| {
+            idle.retain(|(sender, _)| !sender.is_closed());
+            !idle.is_empty()
         });
-        let kept = all.entry(url.to_owned()).or_default();
-        if kept.len() < IDLE_CONNECTIONS_MAX {
-            kept.push((sender, Instant::now()));
+        let idle = pools.entry(url.to_owned()).or_default();
+        if idle.len() < IDLE_CONNECTIONS_MAX {
+            idle.push((sender, Instant::now()));
         }
     }
 }
@@ -178,8 +178,9 @@ impl Dialer {
         if !url.secure {
             return Ok(Box::new(stream));
         }
-        let without = || io::Error::other("there are no certificates for peers with https URLs");
-        let tls = self.tls.as_ref().ok_or_else(without)?;
+        let missing_tls =
+            || io::Error::other("there are no certificates for peers with https URLs");
+        let tls = self.tls.as_ref().ok_or_else(missing_tls)?;
         let stream = BufReader::with_capacity(TLS_READ_BYTES, stream);
         Ok(Box::new(tls.connect(url.host(), stream).await?))
     }

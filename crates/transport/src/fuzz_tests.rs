@@ -49,13 +49,14 @@ struct Decoded {
     error: String,
 }
 
-/// Decodes a stream that arrives in chunks of `piece` bytes, and returns a summary instead of the decoded messages.
-fn decode(kind: StreamType, input: &[u8], piece: usize) -> Decoded {
+/// Decodes a stream that arrives in chunks of `chunk_bytes` bytes, and returns a summary instead of the decoded
+/// messages.
+fn decode(kind: StreamType, input: &[u8], chunk_bytes: usize) -> Decoded {
     let mut decoder = Decoder::new(kind, 2, 1);
     let mut encoder = Encoder::new(kind);
     let mut decoded = Decoded { plain: true, ..Decoded::default() };
     let mut digest = DefaultHasher::new();
-    'pieces: for bytes in input.chunks(piece) {
+    'pieces: for bytes in input.chunks(chunk_bytes) {
         decoder.extend(bytes);
         loop {
             match decoder.decode() {
@@ -103,8 +104,8 @@ fn fuzz(kind: StreamType, name: &'static str) {
             let whole = decode(kind, input, input.len().max(1));
             assert_eq!(whole, decode(kind, input, 3), "it depends on the pieces");
             if whole.plain {
-                let again = decode(kind, &whole.encoded, 1 << 20);
-                assert_eq!((again.digest, again.error.as_str()), (whole.digest, ""));
+                let round_trip = decode(kind, &whole.encoded, 1 << 20);
+                assert_eq!((round_trip.digest, round_trip.error.as_str()), (whole.digest, ""));
             }
             match whole.error.as_str() {
                 "" => shape(&[whole.messages, usize::from(whole.plain)]),

@@ -131,12 +131,13 @@ impl Transport {
         headers: &HeaderMap,
     ) -> Result<Option<HeaderValue>, Response<Body>> {
         let Some(recipient) = headers.get(identity::RECIPIENT) else { return Ok(None) };
-        let own = identity::header_value(self.local.config.cluster_id, self.local.config.id);
+        let local_identity =
+            identity::header_value(self.local.config.cluster_id, self.local.config.id);
         let history = wire::header_str(headers, &wire::HISTORY);
-        if recipient == own
+        if recipient == local_identity
             && (history.is_empty() || self.local.raft.accepts_history(0, history, ""))
         {
-            return Ok(Some(own));
+            return Ok(Some(local_identity));
         }
         Err(self.with_cluster_id(text(StatusCode::MISDIRECTED_REQUEST, "this is another member")))
     }
@@ -167,12 +168,12 @@ impl Transport {
         if let Some(peer) = sender.and_then(|id| self.peer(id)) {
             record_snapshot_format(&peer, request.headers());
         }
-        let bad = |reason| {
+        let bad_request = |reason| {
             self.metrics().count_bad_request(remote);
             self.with_cluster_id(text(StatusCode::BAD_REQUEST, reason))
         };
         let body = self.read_body(request.into_body()).await.ok_or("error reading raft message");
-        let (body, _share) = body.map_err(bad)?;
+        let (body, _share) = body.map_err(bad_request)?;
         let size = body.len();
         let message = parse_message(body).map_err(|error| {
             tracing::warn!(
@@ -180,10 +181,10 @@ impl Transport {
                 %error,
                 "failed to unmarshal Raft message"
             );
-            bad("error unmarshalling raft message")
+            bad_request("error unmarshalling raft message")
         })?;
         let from = message.from.unwrap_or_default();
-        self.metrics().peer(from).received_bytes.add(size);
+        self.metrics().peer(from).count_received_bytes(size);
         self.local.process(message).map_err(|error| {
             tracing::warn!(
                 "local-member-id" = %Hex(self.local.config.id),
@@ -191,7 +192,7 @@ impl Transport {
                 "failed to process Raft message"
             );
             if error == MessageRefused::Full {
-                self.metrics().peer(from).received_failures.add(1);
+                self.metrics().peer(from).received_failures.inc();
             }
             self.with_cluster_id(not_processed())
         })?;
@@ -200,24 +201,24 @@ impl Transport {
 
     /// Reads a complete body, and returns it with its share of [`POSTED_BYTES_MAX`].
     async fn read_body(&self, mut body: Incoming) -> Option<(Bytes, BodyPermit<'_>)> {
-        let mut whole = BytesMut::new();
+        let mut buffer = BytesMut::new();
         let mut share = BodyPermit { total: &self.posted_bytes, bytes: 0 };
         while let Some(bytes) =
             snapshot::next_chunk(&mut body, self.local.config.read_timeout).await.ok()?
         {
-            let size = (whole.len() + bytes.len()) as u64;
+            let size = (buffer.len() + bytes.len()) as u64;
             if size > MESSAGE_BYTES_MAX || !share.try_grow(size) {
                 return None;
             }
-            whole.extend_from_slice(&bytes);
+            buffer.extend_from_slice(&bytes);
         }
-        Some((whole.freeze(), share))
+        Some((buffer.freeze(), share))
     }
 
     async fn receive_snapshot(&self, remote: &str, request: Request<Incoming>) -> HandlerResult {
-        let began = Instant::now();
+        let started = Instant::now();
         self.check(&request, Method::POST)
-            .inspect_err(|_| self.metrics().unknown_snapshots.add(1))?;
+            .inspect_err(|_| self.metrics().count_unknown_snapshot())?;
         self.add_sender_as_remote(request.headers());
         let are_rows = request.uri().path() == snapshot::ROWS_PATH;
         let received = snapshot::receive(&self.local, request.into_body(), are_rows).await;
@@ -228,37 +229,37 @@ impl Transport {
         })?;
         let from = message.from.unwrap_or_default();
         let metrics = self.metrics().peer(from);
-        metrics.received_bytes.add(prost::Message::encoded_len(&message));
+        metrics.count_received_bytes(prost::Message::encoded_len(&message));
         let index = snapshot::snapshot_index(&message);
         if wire::kind(&message) != MessageType::MsgSnap as i32 || index.is_none() {
             let reason = "wrong raft message type";
             return Err(self.refuse_snapshot(from, StatusCode::BAD_REQUEST, reason));
         }
-        let _receiving = metrics.snapshot_receive.inflight.track_in_flight();
+        let _receiving = metrics.snapshot_receive.track_in_flight();
         let log_progress = |what: &str| {
             tracing::info!(
                 "local-member-id" = %Hex(self.local.config.id),
                 "remote-snapshot-sender-id" = %Hex(from),
                 "incoming-snapshot-index" = index,
-                took = ?began.elapsed(),
+                took = ?started.elapsed(),
                 "{what}"
             );
         };
         log_progress("receiving database snapshot");
-        let taken = match self.local.check(&message) {
+        let result = match self.local.check(&message) {
             Ok(()) => self.local.raft.receive_snapshot(message, body).await,
             Err(refused) => Err(SnapshotRefused::Process(refused.to_string())),
         };
-        taken.map_err(|error| {
+        result.map_err(|error| {
             self.refuse_snapshot(from, StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())
         })?;
-        metrics.snapshot_receive.succeeded(began.elapsed());
+        metrics.snapshot_receive.succeeded(started.elapsed());
         log_progress("received and saved database snapshot");
         Ok(self.with_cluster_id(no_content()))
     }
 
     fn refuse_snapshot(&self, from: u64, status: StatusCode, reason: &str) -> Response<Body> {
-        self.metrics().peer(from).snapshot_receive.failures.add(1);
+        self.metrics().peer(from).snapshot_receive.failures.inc();
         tracing::warn!(
             "local-member-id" = %Hex(self.local.config.id),
             "remote-snapshot-sender-id" = %Hex(from),
@@ -337,7 +338,8 @@ impl Transport {
     fn check(&self, request: &Request<Incoming>, method: Method) -> Result<(), Response<Body>> {
         if request.method() != method {
             let mut refused = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-            let allowed = HeaderValue::from_str(method.as_str()).expect("a method's name");
+            let allowed = HeaderValue::from_str(method.as_str())
+                .expect("a method name is a valid header value");
             refused.headers_mut().insert(ALLOW, allowed);
             return Err(refused);
         }
@@ -395,8 +397,8 @@ fn not_processed() -> Response<Body> {
 
 fn probe_response(request: &HeaderMap) -> Response<Body> {
     let mut response = Response::new(Body::Full(Some(probe::response_body().into())));
-    let plain = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(CONTENT_TYPE, plain);
+    let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     if let Some(padding) = request.get(probe::PADDING) {
         response.headers_mut().insert(probe::PADDING, padding.clone());
     }

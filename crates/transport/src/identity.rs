@@ -62,17 +62,17 @@ impl Recipient {
         known: Option<Proof>,
     ) -> Result<Option<Proof>, Error> {
         let headers = response.headers();
-        let own = header_value(self.cluster_id, self.member_id);
+        let expected = header_value(self.cluster_id, self.member_id);
         if parse_id(header_str(headers, &CLUSTER_ID)).is_some_and(|id| id != self.cluster_id) {
             return Err(Error::ClusterIdMismatch);
         }
-        let named = headers.get(RESPONDER);
+        let responder = headers.get(RESPONDER);
         if response.status() == StatusCode::MISDIRECTED_REQUEST
-            || named.is_some_and(|named| named != own)
+            || responder.is_some_and(|responder| responder != expected)
         {
             return Err(Error::OtherMember(self.member_id));
         }
-        match known.filter(|known| *known != Proof::Named).or(named.map(|_| Proof::Named)) {
+        match known.filter(|known| *known != Proof::Named).or(responder.map(|_| Proof::Named)) {
             None if self.needs_proof => Err(Error::Unidentified(self.member_id)),
             proof => Ok(proof),
         }
@@ -80,5 +80,6 @@ impl Recipient {
 }
 
 pub(crate) fn header_value(cluster_id: u64, member_id: u64) -> HeaderValue {
-    HeaderValue::try_from(format!("{cluster_id:x}/{member_id:x}")).expect("hex digits")
+    HeaderValue::try_from(format!("{cluster_id:x}/{member_id:x}"))
+        .expect("hex digits are a valid header value")
 }

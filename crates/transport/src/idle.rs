@@ -146,28 +146,28 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_connection_ends_and_one_that_speaks_does_not() {
-        let (mut far, near) = tokio::io::duplex(64);
-        let mut near = IdleTimeout::new(near, LIMIT);
+        let (mut remote, local) = tokio::io::duplex(64);
+        let mut local = IdleTimeout::new(local, LIMIT);
         for _ in 0..3 {
             tokio::time::advance(LIMIT - Duration::from_secs(1)).await;
-            far.write_all(b"x").await.unwrap();
-            assert_eq!(near.read_u8().await.unwrap(), b'x');
+            remote.write_all(b"x").await.unwrap();
+            assert_eq!(local.read_u8().await.unwrap(), b'x');
         }
-        let began = Instant::now();
-        assert_eq!(near.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(began.elapsed().as_secs(), LIMIT.as_secs());
+        let started = Instant::now();
+        assert_eq!(local.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(started.elapsed().as_secs(), LIMIT.as_secs());
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_accepted_connection_may_be_silent_but_must_take_what_it_gets() {
-        let (mut far, near) = tokio::io::duplex(2);
-        let mut near = IdleTimeout::for_writes(near, LIMIT);
-        let silent = tokio::time::timeout(LIMIT * 10, near.read_u8()).await;
+        let (mut remote, local) = tokio::io::duplex(2);
+        let mut local = IdleTimeout::for_writes(local, LIMIT);
+        let silent = tokio::time::timeout(LIMIT * 10, local.read_u8()).await;
         assert!(silent.is_err(), "still waiting");
-        near.write_all(b"ab").await.unwrap();
-        let began = Instant::now();
-        assert_eq!(near.write_all(b"cd").await.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(began.elapsed().as_secs(), LIMIT.as_secs());
-        assert_eq!(far.read_u8().await.unwrap(), b'a');
+        local.write_all(b"ab").await.unwrap();
+        let started = Instant::now();
+        assert_eq!(local.write_all(b"cd").await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(started.elapsed().as_secs(), LIMIT.as_secs());
+        assert_eq!(remote.read_u8().await.unwrap(), b'a');
     }
 }

@@ -50,8 +50,8 @@ impl Link {
         let status = Status::new(id, Arc::clone(&metrics));
         let local = Arc::clone(local);
         let picker = Picker::new(urls);
-        let sends_snapshot = AtomicBool::new(false);
-        let takes_rows = AtomicBool::new(false);
+        let snapshot_in_flight = AtomicBool::new(false);
+        let accepts_rows = AtomicBool::new(false);
         let streams = AtomicUsize::new(0);
         Arc::new(Self {
             id,
@@ -59,8 +59,8 @@ impl Link {
             picker,
             status,
             metrics,
-            snapshot_in_flight: sends_snapshot,
-            accepts_rows: takes_rows,
+            snapshot_in_flight,
+            accepts_rows,
             streams,
         })
     }
@@ -88,7 +88,7 @@ impl Link {
             "remote-peer-active" = self.status.active_since().is_some(),
             "dropped internal Raft message since sending buffer is full"
         );
-        self.metrics.sent_failures.add(1);
+        self.metrics.sent_failures.inc();
         self.local.raft.report_unreachable(self.id);
     }
 }

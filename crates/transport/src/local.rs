@@ -63,7 +63,10 @@ impl LocalMember {
             false => {
                 let parsed = PeerUrl::parse_all(&config.urls)?;
                 let texts: Vec<String> = parsed.iter().map(ToString::to_string).collect();
-                Some(HeaderValue::from_str(&texts.join(",")).expect("URLs that were parsed"))
+                Some(
+                    HeaderValue::from_str(&texts.join(","))
+                        .expect("parsed URLs are a valid header value"),
+                )
             }
         };
         let headers = Headers {
@@ -72,8 +75,9 @@ impl LocalMember {
             version: HeaderValue::from_static(config.version),
             urls,
         };
-        let version = Version::parse(config.version).expect("the version of this program");
-        Ok(Self { config, version, headers, raft, metrics: Metrics::default() })
+        let version = Version::parse(config.version).expect("the local version is valid");
+        let metrics = Metrics::new(config.id);
+        Ok(Self { config, version, headers, raft, metrics })
     }
 
     /// Passes a received message to raft, if it is for this member and its sender was not removed.
@@ -117,5 +121,5 @@ impl fmt::Display for Hex {
 
 /// Formats an id as a header value.
 pub(crate) fn hex(id: u64) -> HeaderValue {
-    HeaderValue::from_str(&format!("{id:x}")).expect("hex digits")
+    HeaderValue::from_str(&format!("{id:x}")).expect("hex digits are a valid header value")
 }

@@ -1,273 +1,391 @@
-//! Per-peer network metrics. The server exports them under etcd's names (`etcd_network_...`).
+//! Per-peer network metrics, under etcd's names (`etcd_network_...`).
 //!
-//! etcd exports a series only after its first sample, so counters at zero and unset gauges are omitted.
+//! etcd exports a series only after its first sample, so each series is created on first use. Senders can claim any id
+//! and use many addresses, so the number of label values is limited.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use prometheus::core::{Collector, MetricVec, MetricVecBuilder};
+use prometheus::proto::MetricFamily;
+use prometheus::{
+    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
+    Registry, exponential_buckets,
+};
 
 /// Maximum number of peer ids with separate metrics, including unverified ids that senders claim. Further ids share one
 /// set of metrics, which is not exported.
 const IDS_MAX: usize = 256;
 /// Maximum number of addresses whose bad requests are counted. Further addresses are ignored.
 const ADDRESSES_MAX: usize = 256;
+/// The label for a snapshot that was rejected before its sender was known.
+const UNKNOWN_SENDER: &str = "UNKNOWN_SNAPSHOT_SENDER";
 
-/// Bucket bounds of [`PeerMetrics::round_trips`] in seconds: 16 buckets, doubling from 0.1 ms.
-pub const ROUND_TRIP_BUCKETS: [f64; 16] = exponential_buckets(0.0001);
-/// Bucket bounds of [`SnapshotMetrics::seconds`]: 10 buckets, doubling from 0.1 s.
-pub const SNAPSHOT_BUCKETS: [f64; 10] = exponential_buckets(0.1);
+/// One series of a metric. It is exported from the first time that it is dereferenced.
+type Series<M> = LazyLock<M, Box<dyn FnOnce() -> M + Send>>;
 
-const fn exponential_buckets<const N: usize>(first: f64) -> [f64; N] {
-    let mut bounds = [first; N];
-    let mut at = 1;
-    while at < N {
-        bounds[at] = bounds[at - 1] * 2.0;
-        at += 1;
-    }
-    bounds
+fn series<T: MetricVecBuilder + 'static>(family: &MetricVec<T>, label: &str) -> Series<T::M> {
+    let family = family.clone();
+    let label = label.to_owned();
+    LazyLock::new(Box::new(move || family.with_label_values(&[label])))
 }
 
 /// All transport metrics.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Metrics {
+    registry: Registry,
+    families: Families,
     peers: Mutex<BTreeMap<u64, Arc<PeerMetrics>>>,
     overflow: Arc<PeerMetrics>,
-    bad_requests: Mutex<BTreeMap<String, u64>>,
-    /// Number of snapshots rejected before their sender was known. Exported as `snapshot_receive_failures` for
-    /// `UNKNOWN_SNAPSHOT_SENDER`.
-    pub unknown_snapshots: Counter,
+    /// The addresses whose bad requests are counted.
+    addresses: Mutex<BTreeSet<String>>,
 }
 
 impl Metrics {
+    pub(crate) fn new(local_id: u64) -> Self {
+        let registry = Registry::new();
+        let unexported = Families::register(&Registry::new(), local_id);
+        Self {
+            families: Families::register(&registry, local_id),
+            registry,
+            peers: Mutex::default(),
+            overflow: Arc::new(PeerMetrics::new(&unexported, 0)),
+            addresses: Mutex::default(),
+        }
+    }
+
+    /// Returns the current values of all metrics that have a series.
+    pub fn gather(&self) -> Vec<MetricFamily> {
+        self.registry.gather()
+    }
+
     /// Returns the metrics of peer `id`. Link heartbeats are counted as received from id 0.
-    pub fn peer(&self, id: u64) -> Arc<PeerMetrics> {
+    pub(crate) fn peer(&self, id: u64) -> Arc<PeerMetrics> {
         let mut peers = self.peers.lock();
         if peers.len() >= IDS_MAX && !peers.contains_key(&id) {
             return Arc::clone(&self.overflow);
         }
-        Arc::clone(peers.entry(id).or_default())
+        let create = || Arc::new(PeerMetrics::new(&self.families, id));
+        Arc::clone(peers.entry(id).or_insert_with(create))
     }
 
-    /// The metrics of all tracked peers, by id.
-    pub fn peers(&self) -> Vec<(u64, Arc<PeerMetrics>)> {
-        self.peers.lock().iter().map(|(id, peer)| (*id, Arc::clone(peer))).collect()
-    }
-
-    /// Returns the number of bad requests per source address, for `peer_received_failures_total`.
-    pub fn bad_requests(&self) -> Vec<(String, u64)> {
-        let counted = self.bad_requests.lock();
-        counted.iter().map(|(address, count)| (address.clone(), *count)).collect()
-    }
-
+    /// Counts a request that cannot be decoded. Its sender is unknown, so the label is its source address.
     pub(crate) fn count_bad_request(&self, address: &str) {
-        let mut counted = self.bad_requests.lock();
-        if let Some(count) = counted.get_mut(address) {
-            *count += 1;
-        } else if counted.len() < ADDRESSES_MAX {
-            counted.insert(address.to_owned(), 1);
+        let mut addresses = self.addresses.lock();
+        if addresses.len() < ADDRESSES_MAX {
+            addresses.insert(address.to_owned());
         }
+        if addresses.contains(address) {
+            self.families.received_failures.with_label_values(&[address]).inc();
+        }
+    }
+
+    /// Counts a snapshot that was rejected before its sender was known.
+    pub(crate) fn count_unknown_snapshot(&self) {
+        self.families.snapshot_receive.failures.with_label_values(&[UNKNOWN_SENDER]).inc();
     }
 }
 
 /// The metrics of one peer.
-#[derive(Debug, Default)]
-pub struct PeerMetrics {
-    /// `peer_sent_bytes_total`.
-    pub sent_bytes: Counter,
-    /// `peer_sent_failures_total`.
-    pub sent_failures: Counter,
-    /// Number of TCP data segments sent on the streams to this peer.
-    pub sent_segments: Counter,
-    /// The number of segments counted in `sent_segments` that were lost.
-    pub lost_segments: Counter,
-    /// `peer_received_bytes_total`.
-    pub received_bytes: Counter,
-    /// `peer_received_failures_total`: messages that were dropped.
-    pub received_failures: Counter,
-    /// `active_peers`, with this member as `Local`.
-    pub active: Gauge,
-    /// Why the last attempt to open the stream from this peer has failed. None while the stream is open.
-    pub stream_failure: Mutex<Option<&'static str>>,
-    /// `disconnected_peers_total`.
-    pub disconnected: Counter,
-    /// `peer_round_trip_time_seconds`, smoothed before it is observed, as in etcd.
-    pub round_trips: Histogram<16>,
-    /// `snapshot_send_...`.
-    pub snapshot_send: SnapshotMetrics,
-    /// `snapshot_receive_...`.
-    pub snapshot_receive: SnapshotMetrics,
+#[derive(Debug)]
+pub(crate) struct PeerMetrics {
+    pub(crate) active: Series<IntGauge>,
+    pub(crate) disconnected: Series<IntCounter>,
+    pub(crate) sent_bytes: Series<IntCounter>,
+    pub(crate) sent_failures: Series<IntCounter>,
+    pub(crate) received_bytes: Series<IntCounter>,
+    pub(crate) received_failures: Series<IntCounter>,
+    pub(crate) round_trips: Series<Histogram>,
+    pub(crate) snapshot_send: SnapshotMetrics,
+    pub(crate) snapshot_receive: SnapshotMetrics,
+    sent_segments: Series<IntCounter>,
+    lost_segments: Series<IntCounter>,
+    stream_failures: IntGaugeVec,
+    /// The cause in this peer's series of `stream_failures`, if it has one.
+    stream_failure: Mutex<Option<&'static str>>,
+    /// The peer's id as a label value.
+    label: String,
 }
 
 impl PeerMetrics {
-    pub(crate) fn observe_round_trip(&self, time: Duration) {
-        self.round_trips.observe(time, &ROUND_TRIP_BUCKETS);
+    fn new(families: &Families, id: u64) -> Self {
+        let label = format!("{id:x}");
+        Self {
+            active: series(&families.active, &label),
+            disconnected: series(&families.disconnected, &label),
+            sent_bytes: series(&families.sent_bytes, &label),
+            sent_failures: series(&families.sent_failures, &label),
+            received_bytes: series(&families.received_bytes, &label),
+            received_failures: series(&families.received_failures, &label),
+            round_trips: series(&families.round_trips, &label),
+            snapshot_send: SnapshotMetrics::new(&families.snapshot_send, &label),
+            snapshot_receive: SnapshotMetrics::new(&families.snapshot_receive, &label),
+            sent_segments: series(&families.sent_segments, &label),
+            lost_segments: series(&families.lost_segments, &label),
+            stream_failures: families.stream_failures.clone(),
+            stream_failure: Mutex::default(),
+            label,
+        }
+    }
+
+    /// Counts bytes sent to the peer. A count of 0 does not create the series.
+    pub(crate) fn count_sent_bytes(&self, bytes: usize) {
+        if bytes > 0 {
+            self.sent_bytes.inc_by(bytes as u64);
+        }
+    }
+
+    /// Counts bytes received from the peer. A count of 0 does not create the series.
+    pub(crate) fn count_received_bytes(&self, bytes: usize) {
+        if bytes > 0 {
+            self.received_bytes.inc_by(bytes as u64);
+        }
+    }
+
+    /// Counts sent and lost TCP segments. The loss counter appears with the first segment, even if it is 0, so that a
+    /// rate query includes the first loss.
+    pub(crate) fn count_segments(&self, sent: usize, lost: usize) {
+        if sent > 0 || lost > 0 {
+            self.sent_segments.inc_by(sent as u64);
+            self.lost_segments.inc_by(lost as u64);
+        }
+    }
+
+    /// Records why the last attempt to open the stream from this peer failed. `None` removes the series.
+    pub(crate) fn set_stream_failure(&self, cause: Option<&'static str>) {
+        let mut current = self.stream_failure.lock();
+        if *current == cause {
+            return;
+        }
+        if let Some(cause) = cause {
+            self.stream_failures.with_label_values(&[cause, &self.label]).set(1);
+        }
+        if let Some(previous) = std::mem::replace(&mut *current, cause) {
+            // This fails only if the series is already absent.
+            let _ = self.stream_failures.remove_label_values(&[previous, &self.label]);
+        }
     }
 }
 
-/// Snapshot metrics for one direction.
-#[derive(Debug, Default)]
-pub struct SnapshotMetrics {
-    /// `..._success`.
-    pub success: Counter,
-    /// `..._failures`.
-    pub failures: Counter,
-    /// `..._inflights_total`.
-    pub inflight: Gauge,
-    /// `..._total_duration_seconds`.
-    pub seconds: Histogram<10>,
+/// The snapshot metrics of one peer, for one direction.
+#[derive(Debug)]
+pub(crate) struct SnapshotMetrics {
+    pub(crate) success: Series<IntCounter>,
+    pub(crate) failures: Series<IntCounter>,
+    pub(crate) inflight: Series<IntGauge>,
+    pub(crate) seconds: Series<Histogram>,
 }
 
 impl SnapshotMetrics {
-    pub(crate) fn succeeded(&self, time: Duration) {
-        self.success.add(1);
-        self.seconds.observe(time, &SNAPSHOT_BUCKETS);
-    }
-}
-
-/// A monotonic counter.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    pub(crate) fn add(&self, count: usize) {
-        self.0.fetch_add(count as u64, Ordering::Relaxed);
-    }
-
-    /// The sum so far.
-    pub fn value(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// A gauge that may be unset.
-#[derive(Debug)]
-pub struct Gauge(AtomicI64);
-
-/// The value of a gauge that was never set.
-const UNSET: i64 = i64::MIN;
-
-impl Default for Gauge {
-    fn default() -> Self {
-        Self(AtomicI64::new(UNSET))
-    }
-}
-
-impl Gauge {
-    pub(crate) fn set(&self, value: i64) {
-        self.0.store(value, Ordering::Relaxed);
-    }
-
-    /// Increments the gauge until the returned guard is dropped.
-    pub(crate) fn track_in_flight(&self) -> impl Drop + use<'_> {
-        let _ = self.0.compare_exchange(UNSET, 0, Ordering::Relaxed, Ordering::Relaxed);
-        self.0.fetch_add(1, Ordering::Relaxed);
-        GaugeGuard(self)
-    }
-
-    /// The current value; None if it was never set.
-    pub fn value(&self) -> Option<i64> {
-        Some(self.0.load(Ordering::Relaxed)).filter(|value| *value != UNSET)
-    }
-}
-
-struct GaugeGuard<'a>(&'a Gauge);
-
-impl Drop for GaugeGuard<'_> {
-    fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// A histogram with `N` buckets.
-#[derive(Debug)]
-pub struct Histogram<const N: usize> {
-    /// Non-cumulative counts. An observation goes into the first bucket whose bound it does not exceed.
-    counts: [AtomicU64; N],
-    above: AtomicU64,
-    nanoseconds: AtomicU64,
-}
-
-impl<const N: usize> Default for Histogram<N> {
-    fn default() -> Self {
-        let counts = std::array::from_fn(|_| AtomicU64::new(0));
-        Self { counts, above: AtomicU64::new(0), nanoseconds: AtomicU64::new(0) }
-    }
-}
-
-/// The values of a histogram at one moment.
-#[derive(Debug, Clone, PartialEq)]
-pub struct HistogramSnapshot<const N: usize> {
-    /// Observations at or below each bound.
-    pub cumulative: [u64; N],
-    /// The total number of observations.
-    pub count: u64,
-    /// The sum of all observations, in seconds.
-    pub sum: f64,
-}
-
-impl<const N: usize> Histogram<N> {
-    fn observe(&self, time: Duration, bounds: &[f64; N]) {
-        let seconds = time.as_secs_f64();
-        let bucket = bounds.iter().position(|bound| seconds <= *bound);
-        let count = bucket.map_or(&self.above, |bucket| &self.counts[bucket]);
-        count.fetch_add(1, Ordering::Relaxed);
-        let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        self.nanoseconds.fetch_add(nanoseconds, Ordering::Relaxed);
-    }
-
-    /// Returns the current values.
-    pub fn snapshot(&self) -> HistogramSnapshot<N> {
-        let mut sum = 0;
-        let cumulative = std::array::from_fn(|bucket| {
-            sum += self.counts[bucket].load(Ordering::Relaxed);
-            sum
-        });
-        HistogramSnapshot {
-            cumulative,
-            count: sum + self.above.load(Ordering::Relaxed),
-            sum: Duration::from_nanos(self.nanoseconds.load(Ordering::Relaxed)).as_secs_f64(),
+    fn new(families: &SnapshotFamilies, label: &str) -> Self {
+        Self {
+            success: series(&families.success, label),
+            failures: series(&families.failures, label),
+            inflight: series(&families.inflight, label),
+            seconds: series(&families.seconds, label),
         }
     }
+
+    /// Counts a snapshot as in flight until the returned guard is dropped.
+    pub(crate) fn track_in_flight(&self) -> impl Drop + use<'_> {
+        self.inflight.inc();
+        InFlightGuard(&self.inflight)
+    }
+
+    pub(crate) fn succeeded(&self, duration: Duration) {
+        self.success.inc();
+        self.seconds.observe(duration.as_secs_f64());
+    }
+}
+
+struct InFlightGuard<'a>(&'a IntGauge);
+
+impl Drop for InFlightGuard<'_> {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+/// The metrics, each with a label for the peer.
+#[derive(Debug)]
+struct Families {
+    active: IntGaugeVec,
+    disconnected: IntCounterVec,
+    sent_bytes: IntCounterVec,
+    sent_failures: IntCounterVec,
+    received_bytes: IntCounterVec,
+    received_failures: IntCounterVec,
+    round_trips: HistogramVec,
+    snapshot_send: SnapshotFamilies,
+    snapshot_receive: SnapshotFamilies,
+    sent_segments: IntCounterVec,
+    lost_segments: IntCounterVec,
+    stream_failures: IntGaugeVec,
+}
+
+#[derive(Debug)]
+struct SnapshotFamilies {
+    success: IntCounterVec,
+    failures: IntCounterVec,
+    inflight: IntGaugeVec,
+    seconds: HistogramVec,
+}
+
+impl Families {
+    #[rustfmt::skip]
+    fn register(registry: &Registry, local_id: u64) -> Self {
+        let counter = |label, opts| register(registry, IntCounterVec::new(opts, &[label]));
+        let gauge = |label, opts| register(registry, IntGaugeVec::new(opts, &[label]));
+        // Each bucket bound is twice the previous one.
+        let histogram = |label, first_bound, count, opts| {
+            let buckets = exponential_buckets(first_bound, 2.0, count).expect("the arguments are positive");
+            register(registry, HistogramVec::new(HistogramOpts::from(opts).buckets(buckets), &[label]))
+        };
+        let network = |name, help| Opts::new(name, help).namespace("etcd").subsystem("network");
+        let local = |name, help| network(name, help).const_label("Local", format!("{local_id:x}"));
+        Self {
+            active: gauge("Remote", local("active_peers",
+                "1 while the connection to the peer is active, otherwise 0.")),
+            disconnected: counter("Remote", local("disconnected_peers_total",
+                "Times that the connection to each peer was lost.")),
+            sent_bytes: counter("To", network("peer_sent_bytes_total",
+                "Bytes of raft messages sent to each peer.")),
+            sent_failures: counter("To", network("peer_sent_failures_total",
+                "Raft messages that could not be sent to each peer.")),
+            received_bytes: counter("From", network("peer_received_bytes_total",
+                "Bytes of raft messages received from each peer.")),
+            received_failures: counter("From", network("peer_received_failures_total",
+                "Messages from each peer that were dropped or invalid.")),
+            round_trips: histogram("To", 0.0001, 16, network("peer_round_trip_time_seconds",
+                "Smoothed round-trip time to each peer.")),
+            snapshot_send: SnapshotFamilies {
+                success: counter("To", network("snapshot_send_success",
+                    "Snapshots sent successfully to each peer.")),
+                failures: counter("To", network("snapshot_send_failures",
+                    "Failed attempts to send a snapshot to each peer.")),
+                inflight: gauge("To", network("snapshot_send_inflights_total",
+                    "Snapshots currently being sent to each peer.")),
+                seconds: histogram("To", 0.1, 10, network("snapshot_send_total_duration_seconds",
+                    "Time taken to send a snapshot to a peer.")),
+            },
+            snapshot_receive: SnapshotFamilies {
+                success: counter("From", network("snapshot_receive_success",
+                    "Snapshots received successfully from each peer.")),
+                failures: counter("From", network("snapshot_receive_failures",
+                    "Failed attempts to receive a snapshot from each peer.")),
+                inflight: gauge("From", network("snapshot_receive_inflights_total",
+                    "Snapshots currently being received from each peer.")),
+                seconds: histogram("From", 0.1, 10, network("snapshot_receive_total_duration_seconds",
+                    "Time taken to receive a snapshot from a peer.")),
+            },
+            sent_segments: counter("peer", Opts::new("etched_peer_sent_segments_total",
+                "TCP segments with raft messages sent to each peer.")),
+            lost_segments: counter("peer", Opts::new("etched_peer_lost_segments_total",
+                "TCP segments that were lost on the way to each peer.")),
+            stream_failures: register(registry, IntGaugeVec::new(Opts::new("etched_peer_stream_failed",
+                "1 for each peer whose raft stream this member cannot open. A label gives the cause."),
+                &["cause", "peer"])),
+        }
+    }
+}
+
+fn register<C: Collector + Clone + 'static>(
+    registry: &Registry,
+    family: prometheus::Result<C>,
+) -> C {
+    let family = family.expect("the metric's name and labels are valid");
+    registry.register(Box::new(family.clone())).expect("each metric is registered once");
+    family
 }
 
 #[cfg(test)]
 mod tests {
+    use prometheus::TextEncoder;
+
     use super::*;
+
+    /// The exported lines that contain `part`, without comments.
+    fn samples(metrics: &Metrics, part: &str) -> Vec<String> {
+        let text = TextEncoder::new().encode_to_string(&metrics.gather()).unwrap();
+        let lines = text.lines().filter(|line| !line.starts_with('#') && line.contains(part));
+        lines.map(str::to_owned).collect()
+    }
 
     #[test]
     fn a_histogram_counts_what_is_at_or_below_each_bound() {
-        let peer = PeerMetrics::default();
-        for microseconds in [50, 100, 150, 4_000_000] {
-            peer.observe_round_trip(Duration::from_micros(microseconds));
+        let metrics = Metrics::new(1);
+        for seconds in [0.00005, 0.0001, 0.00015, 4.0] {
+            metrics.peer(0xa).round_trips.observe(seconds);
         }
-        let observed = peer.round_trips.snapshot();
-        assert_eq!(observed.cumulative[..3], [2, 3, 3]);
-        assert_eq!((observed.cumulative[15], observed.count), (3, 4));
-        assert!((observed.sum - 4.0003).abs() < 1e-9);
-        assert!((ROUND_TRIP_BUCKETS[15] - 3.2768).abs() < 1e-9);
+        let buckets = samples(&metrics, "_bucket");
+        let bucket = |bound: &str, count: u64| {
+            let name = "etcd_network_peer_round_trip_time_seconds_bucket";
+            format!("{name}{{To=\"a\",le=\"{bound}\"}} {count}")
+        };
+        assert_eq!(buckets[..2], [bucket("0.0001", 2), bucket("0.0002", 3)]);
+        assert_eq!(buckets[15..], [bucket("3.2768", 3), bucket("+Inf", 4)]);
     }
 
     #[test]
     fn ids_and_addresses_that_are_made_up_cost_bounded_memory() {
-        let metrics = Metrics::default();
+        let metrics = Metrics::new(1);
         for number in 0..1000 {
-            metrics.peer(number).sent_bytes.add(1);
+            metrics.peer(number).count_sent_bytes(1);
             metrics.count_bad_request(&number.to_string());
         }
-        assert_eq!((metrics.peers().len(), metrics.bad_requests().len()), (IDS_MAX, ADDRESSES_MAX));
-        assert_eq!(metrics.peer(0).sent_bytes.value(), 1);
+        assert_eq!(samples(&metrics, "sent_bytes").len(), IDS_MAX);
+        assert_eq!(samples(&metrics, "received_failures").len(), ADDRESSES_MAX);
+        assert_eq!(metrics.peer(0).sent_bytes.get(), 1);
     }
 
     #[test]
     fn a_gauge_is_there_from_its_first_value_on() {
-        let gauge = Gauge::default();
-        assert_eq!(gauge.value(), None);
-        let one = gauge.track_in_flight();
-        assert_eq!(gauge.value(), Some(1));
-        drop(one);
-        assert_eq!(gauge.value(), Some(0));
+        let metrics = Metrics::new(1);
+        let peer = metrics.peer(2);
+        assert!(metrics.gather().is_empty());
+        let guard = peer.snapshot_send.track_in_flight();
+        assert_eq!(
+            samples(&metrics, ""),
+            ["etcd_network_snapshot_send_inflights_total{To=\"2\"} 1"]
+        );
+        drop(guard);
+        assert_eq!(
+            samples(&metrics, ""),
+            ["etcd_network_snapshot_send_inflights_total{To=\"2\"} 0"]
+        );
+        peer.active.set(0);
+        let active = "etcd_network_active_peers{Local=\"1\",Remote=\"2\"} 0";
+        assert_eq!(samples(&metrics, "active"), [active]);
+    }
+
+    #[test]
+    fn counters_appear_with_their_first_nonzero_count() {
+        let metrics = Metrics::new(1);
+        let peer = metrics.peer(2);
+        peer.count_sent_bytes(0);
+        peer.count_received_bytes(0);
+        peer.count_segments(0, 0);
+        assert!(metrics.gather().is_empty());
+        peer.count_segments(3, 0);
+        let lost = "etched_peer_lost_segments_total{peer=\"2\"} 0";
+        let sent = "etched_peer_sent_segments_total{peer=\"2\"} 3";
+        assert_eq!(samples(&metrics, ""), [lost, sent]);
+    }
+
+    #[test]
+    fn only_the_latest_stream_failure_is_exported() {
+        let metrics = Metrics::new(1);
+        let peer = metrics.peer(2);
+        for cause in ["dns", "tls", "tls"] {
+            peer.set_stream_failure(Some(cause));
+        }
+        assert_eq!(
+            samples(&metrics, ""),
+            ["etched_peer_stream_failed{cause=\"tls\",peer=\"2\"} 1"]
+        );
+        peer.set_stream_failure(None);
+        assert!(metrics.gather().is_empty());
     }
 }

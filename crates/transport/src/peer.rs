@@ -50,14 +50,14 @@ impl Peer {
     pub(crate) fn send(&self, message: Message) {
         let kind = wire::kind(&message);
         let mut slot = Some(message);
-        let mut offered = QueueResult::Down;
+        let mut queued = QueueResult::Down;
         if kind == MessageType::MsgApp as i32 {
-            offered = self.msgapp.try_enqueue(&mut slot);
+            queued = self.msgapp.try_enqueue(&mut slot);
         }
-        if offered == QueueResult::Down {
-            offered = self.message.try_enqueue(&mut slot);
+        if queued == QueueResult::Down {
+            queued = self.message.try_enqueue(&mut slot);
         }
-        let sent = match (offered, slot) {
+        let sent = match (queued, slot) {
             (QueueResult::Queued, _) => true,
             (QueueResult::Down, Some(message)) => self.pipeline.try_send(message).is_ok(),
             _ => false,

@@ -54,7 +54,7 @@ async fn send_one(link: Arc<Link>, idle: Arc<IdleConnections>, message: Message)
     match post(&link, &idle, &url, &message).await {
         Ok(()) => {
             link.status.activate();
-            link.metrics.sent_bytes.add(size);
+            link.metrics.count_sent_bytes(size);
         }
         Err(error) => {
             // Trust a removal notice only if the URL has an IP address. For a host name, only the stream reader can
@@ -64,7 +64,7 @@ async fn send_one(link: Arc<Link>, idle: Arc<IdleConnections>, message: Message)
             }
             link.report_failure(&url, NAME, "write", &error);
             link.local.raft.report_unreachable(link.id);
-            link.metrics.sent_failures.add(1);
+            link.metrics.sent_failures.inc();
         }
     }
 }
@@ -88,7 +88,7 @@ async fn post(
         }
     };
     let mut body = BytesMut::with_capacity(message.encoded_len());
-    message.encode(&mut body).expect("a BytesMut grows as it must");
+    message.encode(&mut body).expect("BytesMut grows on demand");
     let body = RequestBody::Full(Some(body.freeze()));
     let request = wire::post(local, url, "/raft", "application/protobuf", body);
     let response = send(&mut sender, request).await?;

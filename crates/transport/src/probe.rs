@@ -77,14 +77,14 @@ async fn probe(
     results: &mut ProbeResults,
 ) -> Result<(), Error> {
     let mut channel = reuse_or_connect(dialer, target, timeout).await?;
-    let answered = tokio::time::timeout(timeout, probe_once(&mut channel, results)).await;
-    answered.map_err(|_| Error::Timeout("probe"))??;
+    let outcome = tokio::time::timeout(timeout, probe_once(&mut channel, results)).await;
+    outcome.map_err(|_| Error::Timeout("probe"))??;
     dialer.return_to_pool(channel);
     Ok(())
 }
 
 async fn probe_once(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Result<(), Error> {
-    let began = Instant::now();
+    let started = Instant::now();
     let response = channel.send(request()).await?;
     if response.status() != StatusCode::OK {
         return Err(Error::Status(response.status()));
@@ -93,7 +93,7 @@ async fn probe_once(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Re
     let their_time = parse(&body.map_err(|_| Error::Probe)?.to_bytes()).ok_or(Error::Probe)?;
     results.healthy = true;
     results.error = None;
-    results.round_trip = (results.round_trip * (SMOOTHING - 1) + began.elapsed()) / SMOOTHING;
+    results.round_trip = (results.round_trip * (SMOOTHING - 1) + started.elapsed()) / SMOOTHING;
     let drift = OffsetDateTime::now_utc() - their_time - results.round_trip / 2;
     results.drift = drift.unsigned_abs();
     Ok(())
@@ -102,7 +102,7 @@ async fn probe_once(channel: &mut Channel<'_>, results: &mut ProbeResults) -> Re
 /// Sends a large probe, and reports how long the response took, or None after an error. A timeout is not reported.
 pub(crate) async fn probe_large(link: Arc<Link>, report: impl FnOnce(Option<Duration>)) {
     let dialer = &link.local.config.dialer;
-    let began = Instant::now();
+    let started = Instant::now();
     // Large probes use a separate connection pool, because a dropped large packet blocks its connection forever. Such
     // packet loss also breaks the streams that would prove the peer's identity, so no proof is required.
     let target = target(&link, "large", false);
@@ -110,7 +110,8 @@ pub(crate) async fn probe_large(link: Arc<Link>, report: impl FnOnce(Option<Dura
     let probing = async {
         let mut channel = reuse_or_connect(dialer, &target, timeout).await?;
         let mut request = request();
-        let padding = HeaderValue::from_bytes(&[b'x'; PADDING_BYTES]).expect("letters");
+        let padding = HeaderValue::from_bytes(&[b'x'; PADDING_BYTES])
+            .expect("ASCII letters are a valid header value");
         request.headers_mut().insert(PADDING, padding);
         request.headers_mut().insert(wire::SERVER_FROM, link.local.headers.id.clone());
         // Any status proves that the request arrived.
@@ -121,7 +122,7 @@ pub(crate) async fn probe_large(link: Arc<Link>, report: impl FnOnce(Option<Dura
     };
     match tokio::time::timeout(timeout, probing).await {
         Err(_) | Ok(Err(Error::Timeout(_))) => {}
-        Ok(result) => report(result.ok().map(|()| began.elapsed())),
+        Ok(result) => report(result.ok().map(|()| started.elapsed())),
     }
 }
 
@@ -151,7 +152,7 @@ fn request() -> Request<Bytes> {
 
 /// The response to a probe.
 pub(crate) fn response_body() -> String {
-    let now = OffsetDateTime::now_utc().format(&Rfc3339).expect("this year has four digits");
+    let now = OffsetDateTime::now_utc().format(&Rfc3339).expect("the current year has four digits");
     format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")
 }
 
@@ -186,7 +187,7 @@ fn report(link: &Link, results: &ProbeResults, at: &mut Instant) {
             "prober found high clock drift"
         );
     }
-    link.metrics.observe_round_trip(results.round_trip);
+    link.metrics.round_trips.observe(results.round_trip.as_secs_f64());
 }
 
 #[cfg(test)]
@@ -199,9 +200,9 @@ mod tests {
         let ours = Bytes::from(response_body());
         let age = OffsetDateTime::now_utc() - parse(&ours).unwrap();
         assert!(age.whole_seconds() < 60);
-        let gos =
+        let from_go =
             Bytes::from_static(b"{\"OK\":true,\"Now\":\"2026-11-25T03:39:19.123456789+01:00\"}\n");
-        assert_eq!(parse(&gos).unwrap().unix_timestamp(), 1_795_574_359);
+        assert_eq!(parse(&from_go).unwrap().unix_timestamp(), 1_795_574_359);
         for bad in ["", "{}", "{\"OK\":false,\"Now\":\"2026-11-25T03:39:19Z\"}", "{\"OK\":true}"] {
             assert_eq!(parse(&Bytes::from(bad)), None, "{bad}");
         }

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     /// The times of the attempts, in milliseconds after the end of a stream.
-    fn times<const N: usize>(may_be_down: [bool; N]) -> [u128; N] {
+    fn attempt_times<const N: usize>(may_be_down: [bool; N]) -> [u128; N] {
         let mut redial = Redial::after_stream();
         let mut elapsed = Duration::ZERO;
         may_be_down.map(|may_be_down| {
@@ -68,14 +68,17 @@ mod tests {
 
     #[test]
     fn attempts_back_off_to_the_usual_interval() {
-        assert_eq!(times([false; 6]), [0, 4, 16, 52, 152, 252]);
+        assert_eq!(attempt_times([false; 6]), [0, 4, 16, 52, 152, 252]);
         assert_eq!(Redial::default().next_pause(true), RETRY_INTERVAL);
     }
 
     #[test]
     fn a_refusal_is_confirmed_quickly_but_not_forever() {
-        assert_eq!(times([false, true, true, false, false]), [0, 5, 10, 46, 146]);
-        assert_eq!(times([false, false, false, true, true, false]), [0, 4, 16, 21, 26, 126]);
-        assert_eq!(times([true; 12])[9..], [50, 150, 250]);
+        assert_eq!(attempt_times([false, true, true, false, false]), [0, 5, 10, 46, 146]);
+        assert_eq!(
+            attempt_times([false, false, false, true, true, false]),
+            [0, 4, 16, 21, 26, 126]
+        );
+        assert_eq!(attempt_times([true; 12])[9..], [50, 150, 250]);
     }
 }

@@ -118,11 +118,11 @@ impl Dialer {
     ) -> Result<Response<Bytes>, Error> {
         let target = Target::new(url, &mut request)?;
         let deadline = Instant::now() + timeout;
-        let asking = async {
+        let exchange = async {
             if let Some(mut channel) = self.reuse(&target) {
                 // Wait no longer than the dial timeout, because the host behind a pooled connection may be gone.
                 match tokio::time::timeout(self.timeout, channel.send(request.clone())).await {
-                    Ok(Ok(begun)) => return Ok((begun, channel)),
+                    Ok(Ok(streaming)) => return Ok((streaming, channel)),
                     Ok(Err(_)) => {}
                     Err(_) => {
                         // Close the pooled connections, so that if the member is merely slow, the next request opens a
@@ -135,8 +135,8 @@ impl Dialer {
             let mut channel = self.open(&target, timeout + IO_TIMEOUT).await?;
             Ok((channel.send(request).await?, channel))
         };
-        let (begun, channel) = with_deadline(deadline, asking).await?;
-        let response = collect_body(begun, deadline).await?;
+        let (streaming, channel) = with_deadline(deadline, exchange).await?;
+        let response = collect_body(streaming, deadline).await?;
         self.return_to_pool(channel);
         Ok(response)
     }
@@ -204,10 +204,10 @@ async fn with_deadline<T>(
 
 /// Reads a response body, extending the deadline as bytes arrive.
 async fn collect_body(
-    begun: Response<Incoming>,
+    streaming: Response<Incoming>,
     mut deadline: Instant,
 ) -> Result<Response<Bytes>, Error> {
-    let (head, mut body) = begun.into_parts();
+    let (head, mut body) = streaming.into_parts();
     let mut all = BytesMut::new();
     while let Some(frame) =
         with_deadline(deadline, async { Ok(body.frame().await.transpose()?) }).await?

@@ -80,13 +80,12 @@ impl Body for RequestBody {
 
     /// The size is exact, except for rows, so the receiver can detect a truncated body.
     fn size_hint(&self) -> SizeHint {
-        let whole = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
+        let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
         match self {
             Self::Empty => SizeHint::with_exact(0),
-            Self::Full(bytes) => SizeHint::with_exact(whole(bytes)),
-            Self::Snapshot(SnapshotRequest { head, left, .. }) => {
-                left.map_or_else(SizeHint::default, |left| SizeHint::with_exact(whole(head) + left))
-            }
+            Self::Full(bytes) => SizeHint::with_exact(length(bytes)),
+            Self::Snapshot(SnapshotRequest { head, left, .. }) => left
+                .map_or_else(SizeHint::default, |left| SizeHint::with_exact(length(head) + left)),
         }
     }
 }

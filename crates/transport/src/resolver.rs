@@ -46,7 +46,7 @@ struct CacheEntry {
 /// A lookup in flight.
 #[derive(Clone)]
 struct PendingLookup {
-    began: Instant,
+    started_at: Instant,
     response: watch::Receiver<Option<LookupResult>>,
 }
 
@@ -76,18 +76,18 @@ impl Resolver {
         if let Ok(address) = host.parse() {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
-        let (known, PendingLookup { began, mut response }) = self.start_lookup(host)?;
-        let answered = async {
+        let (cached, PendingLookup { started_at, mut response }) = self.start_lookup(host)?;
+        let lookup_result = async {
             // The sender is dropped without a result only if the thread panicked or could not be spawned.
             response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone())
         };
-        let response = match known.is_empty() {
-            true => answered.await,
-            false => timeout_at(began + FALLBACK_TIMEOUT, answered).await.ok().flatten(),
+        let response = match cached.is_empty() {
+            true => lookup_result.await,
+            false => timeout_at(started_at + FALLBACK_TIMEOUT, lookup_result).await.ok().flatten(),
         };
         let mut found = match response {
             Some(Ok(found)) => found,
-            _ if !known.is_empty() => known,
+            _ if !cached.is_empty() => cached,
             Some(Err(error)) => return Err(io::Error::other(error)),
             None => return Err(io::Error::other("the host name lookup failed")),
         };
@@ -132,33 +132,33 @@ impl Resolver {
 
     /// Starts a lookup for `host`, or joins the one in flight. Also returns the cached addresses.
     fn start_lookup(self: &Arc<Self>, host: &str) -> io::Result<(Vec<SocketAddr>, PendingLookup)> {
-        let mut known = self.cache.lock();
-        if known.len() >= NAMES_MAX && !known.contains_key(host) {
-            known.retain(|_, name| name.in_flight.is_some());
-            if known.len() >= NAMES_MAX {
+        let mut cache = self.cache.lock();
+        if cache.len() >= NAMES_MAX && !cache.contains_key(host) {
+            cache.retain(|_, name| name.in_flight.is_some());
+            if cache.len() >= NAMES_MAX {
                 return Err(io::Error::other("too many names are being looked up"));
             }
         }
-        let name = known.entry(host.to_owned()).or_default();
-        if let Some(looking) = &name.in_flight {
-            return Ok((name.addresses.clone(), looking.clone()));
+        let name = cache.entry(host.to_owned()).or_default();
+        if let Some(pending) = &name.in_flight {
+            return Ok((name.addresses.clone(), pending.clone()));
         }
         let (sender, response) = watch::channel(None);
         let resolver = Arc::clone(self);
         let host = host.to_owned();
-        let look = move || {
+        let run_lookup = move || {
             let found = (resolver.look_up)(&host);
             resolver.finish_lookup(&host, &found);
             // There may be no receiver any more: a dial that timed out has dropped it.
             let _ = sender.send(Some(found.map_err(Arc::new)));
         };
-        let looking = PendingLookup { began: Instant::now(), response };
-        match std::thread::Builder::new().name("peer-names".to_owned()).spawn(look) {
-            Ok(_) => name.in_flight = Some(looking.clone()),
+        let pending = PendingLookup { started_at: Instant::now(), response };
+        match std::thread::Builder::new().name("peer-names".to_owned()).spawn(run_lookup) {
+            Ok(_) => name.in_flight = Some(pending.clone()),
             Err(error) if name.addresses.is_empty() => return Err(error),
             Err(_) => {}
         }
-        Ok((name.addresses.clone(), looking))
+        Ok((name.addresses.clone(), pending))
     }
 
     /// Marks the lookup as finished, and caches its addresses as a fallback for later lookups.
@@ -190,14 +190,14 @@ mod tests {
     fn with_queued_responses()
     -> (mpsc::Sender<io::Result<Vec<SocketAddr>>>, mpsc::Receiver<()>, Resolver) {
         let (response, responses) = mpsc::channel();
-        let (begins, begun) = mpsc::channel();
+        let (start_sender, starts) = mpsc::channel();
         let responses = Mutex::new(responses);
         let resolver = Resolver::new(move |_| {
             // The test may have ended.
-            let _ = begins.send(());
+            let _ = start_sender.send(());
             responses.lock().recv().unwrap_or_else(|_| Err(io::Error::other("the test is over")))
         });
-        (response, begun, resolver)
+        (response, starts, resolver)
     }
 
     fn run<T>(work: impl Future<Output = T>) -> T {
@@ -211,7 +211,7 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let url = PeerUrl::parse(&format!("http://peer.test:{}", address.port())).unwrap();
-            let (response, begun, resolver) = with_queued_responses();
+            let (response, starts, resolver) = with_queued_responses();
             let dialer = Dialer { resolver: Arc::new(resolver), ..Dialer::new(WAIT, None) };
             response.send(Ok(vec![address])).unwrap();
             for _ in 0..10 {
@@ -221,7 +221,7 @@ mod tests {
             assert_eq!(tokio::task::spawn_blocking(|| 7).await.unwrap(), 7);
             // The channel closes when the threads of all look-ups have ended.
             drop((response, dialer));
-            assert_eq!(begun.iter().count(), 2, "a name has one at a time");
+            assert_eq!(starts.iter().count(), 2, "a name has one at a time");
         });
     }
 
@@ -235,11 +235,11 @@ mod tests {
             let (response, _begun, resolver) = with_queued_responses();
             let resolver = Arc::new(resolver);
             let at = |last: u8| SocketAddr::from(([10, 0, 0, last], 0));
-            let gone = || Err(io::Error::other("no such name"));
-            response.send(gone()).unwrap();
+            let not_found = || Err(io::Error::other("no such name"));
+            response.send(not_found()).unwrap();
             let refused = resolver.resolve("peer.test", 1).await.unwrap_err();
             assert_eq!(refused.to_string(), "no such name");
-            for (sender, found) in [(Ok(vec![at(1)]), 1), (Ok(vec![at(2)]), 2), (gone(), 2)] {
+            for (sender, found) in [(Ok(vec![at(1)]), 1), (Ok(vec![at(2)]), 2), (not_found(), 2)] {
                 response.send(sender).unwrap();
                 let expected = SocketAddr::from(([10, 0, 0, found], 5));
                 assert_eq!(resolver.resolve("peer.test", 5).await.unwrap(), [expected]);

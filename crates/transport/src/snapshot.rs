@@ -71,8 +71,8 @@ impl Drop for ReportGuard {
     fn drop(&mut self) {
         let Link { local, id, metrics, .. } = &*self.link;
         if !self.sent {
-            metrics.sent_failures.add(1);
-            metrics.snapshot_send.failures.add(1);
+            metrics.sent_failures.inc();
+            metrics.snapshot_send.failures.inc();
             local.raft.report_unreachable(*id);
         }
         // Clear this flag before reporting, because raft may send another snapshot as soon as it receives the report.
@@ -83,7 +83,7 @@ impl Drop for ReportGuard {
 
 async fn send_now(link: &Link, message: &Message, source: SnapshotSource) -> bool {
     let url = link.picker.pick();
-    let began = Instant::now();
+    let started = Instant::now();
     let total = source.size.map(|size| size.saturating_add(message.encoded_len() as u64));
     let index = snapshot_index(message);
     let peer = Hex(link.id);
@@ -93,15 +93,15 @@ async fn send_now(link: &Link, message: &Message, source: SnapshotSource) -> boo
         bytes = total,
         "sending database snapshot"
     );
-    let sending = link.metrics.snapshot_send.inflight.track_in_flight();
+    let sending = link.metrics.snapshot_send.track_in_flight();
     let bytes = Arc::new(AtomicU64::new(0));
     let sent = post(link, &url, message, source, &bytes).await;
     drop(sending);
     let total = bytes.load(Ordering::Relaxed);
     let Err(error) = sent else {
         link.status.activate();
-        link.metrics.sent_bytes.add(usize::try_from(total).unwrap_or(usize::MAX));
-        link.metrics.snapshot_send.succeeded(began.elapsed());
+        link.metrics.count_sent_bytes(usize::try_from(total).unwrap_or(usize::MAX));
+        link.metrics.snapshot_send.succeeded(started.elapsed());
         tracing::info!(
             "snapshot-index" = index,
             "remote-peer-id" = %peer,
@@ -181,7 +181,7 @@ impl SnapshotBody {
             false => Some(std::mem::take(&mut self.first)),
             true => next_chunk(&mut self.body, self.idle).await?,
         };
-        self.metrics.received_bytes.add(chunk.as_ref().map_or(0, Bytes::len));
+        self.metrics.count_received_bytes(chunk.as_ref().map_or(0, Bytes::len));
         Ok(chunk)
     }
 }

@@ -47,20 +47,20 @@ impl Status {
             return;
         }
         self.metrics.active.set(0);
-        self.metrics.disconnected.add(1);
+        self.metrics.disconnected.inc();
         tracing::warn!("peer-id" = id, error, "peer became inactive (message send to peer failed)");
     }
 
     pub(crate) fn set_stream_failure(&self, cause: Option<&'static str>) {
         let state = self.state.lock();
-        *self.metrics.stream_failure.lock() = cause.filter(|_| !state.ended);
+        self.metrics.set_stream_failure(cause.filter(|_| !state.ended));
     }
 
     /// Marks the peer as removed.
     pub(crate) fn end(&self) {
         let mut state = self.state.lock();
         state.ended = true;
-        *self.metrics.stream_failure.lock() = None;
+        self.metrics.set_stream_failure(None);
         if state.since.take().is_some() {
             self.metrics.active.set(0);
         }

@@ -35,11 +35,11 @@ async fn read_messages(link: &Arc<Link>) {
     let mut redial = Redial::default();
     let mut refusals = Refusals::default();
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let url = link.picker.pick();
         let result = attempt(link, StreamType::Message, &url).await;
         match &result {
-            Ok(()) if began.elapsed() >= RETRY_INTERVAL => redial = Redial::after_stream(),
+            Ok(()) if started.elapsed() >= RETRY_INTERVAL => redial = Redial::after_stream(),
             Ok(()) => {}
             Err(error) => link.status.set_stream_failure(Some(cause(error))),
         }
@@ -48,7 +48,7 @@ async fn read_messages(link: &Arc<Link>) {
             link.local.raft.report_down(link.id);
         }
         let may_be_down = refusals.since.is_some() && !is_down;
-        tokio::time::sleep_until(began + redial.next_pause(may_be_down)).await;
+        tokio::time::sleep_until(started + redial.next_pause(may_be_down)).await;
     }
 }
 
@@ -56,11 +56,11 @@ async fn read_messages(link: &Arc<Link>) {
 /// it has reconnected, the peer can send appends on the general stream.
 async fn read_appends(link: &Arc<Link>) {
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         // The failure has already been reported, and needs no handling here.
         let _ = attempt(link, StreamType::MsgApp, &link.picker.pick()).await;
         // Wait at least `DOWN_AFTER`, because the other streams of a dead peer end within that time.
-        tokio::time::sleep_until((began + RETRY_INTERVAL).max(Instant::now() + DOWN_AFTER)).await;
+        tokio::time::sleep_until((started + RETRY_INTERVAL).max(Instant::now() + DOWN_AFTER)).await;
         while !link.has_streams() {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -82,7 +82,9 @@ fn cause(error: &Error) -> &'static str {
         Error::Io(source) => Some(source),
         // With TLS 1.3, a client certificate is rejected only after the handshake, so the rejection surfaces as an HTTP
         // error.
-        Error::Http(error) => std::error::Error::source(error).and_then(|it| it.downcast_ref()),
+        Error::Http(error) => {
+            std::error::Error::source(error).and_then(|inner| inner.downcast_ref())
+        }
         _ => None,
     };
     match source.map(std::io::Error::kind) {
@@ -151,19 +153,20 @@ async fn connect_and_read(link: &Arc<Link>, kind: StreamType, url: &PeerUrl) -> 
         if kind == StreamType::Message {
             link.status.set_stream_failure(None);
         }
-        let named = (kind.name(), Hex(local.config.id), Hex(link.id));
+        let local_id = Hex(local.config.id);
+        let remote_id = Hex(link.id);
         tracing::info!(
-            "stream-reader-type" = named.0,
-            "local-member-id" = %named.1,
-            "remote-peer-id" = %named.2,
+            "stream-reader-type" = kind.name(),
+            "local-member-id" = %local_id,
+            "remote-peer-id" = %remote_id,
             "established TCP streaming connection with remote peer"
         );
         let ended = read(link, kind, response.into_body()).await;
         let error = ended.as_ref().map_or_else(ToString::to_string, |()| "EOF".to_owned());
         tracing::warn!(
-            "stream-reader-type" = named.0,
-            "local-member-id" = %named.1,
-            "remote-peer-id" = %named.2,
+            "stream-reader-type" = kind.name(),
+            "local-member-id" = %local_id,
+            "remote-peer-id" = %remote_id,
             error,
             "lost TCP streaming connection with remote peer"
         );
@@ -193,8 +196,8 @@ fn deliver(link: &Link, message: Message) {
     let from = message.from.unwrap_or_default();
     let size = message.encoded_len();
     match from == link.id {
-        true => link.metrics.received_bytes.add(size),
-        false => link.local.metrics.peer(from).received_bytes.add(size),
+        true => link.metrics.count_received_bytes(size),
+        false => link.local.metrics.peer(from).count_received_bytes(size),
     }
     if is_link_heartbeat(&message) {
         return;
@@ -202,7 +205,7 @@ fn deliver(link: &Link, message: Message) {
     let kind = wire::kind(&message);
     let Err(refused) = link.local.process(message) else { return };
     if refused == MessageRefused::Full {
-        link.local.metrics.peer(from).received_failures.add(1);
+        link.local.metrics.peer(from).received_failures.inc();
         return tracing::warn!(
             "message-type" = wire::kind_name(kind),
             "local-member-id" = %Hex(link.local.config.id),

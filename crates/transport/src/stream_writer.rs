@@ -115,9 +115,9 @@ impl StreamWriter {
 
     /// Opens a stream to a peer that asked for it.
     pub(crate) fn attach(&self, link: &Arc<Link>) -> Stream {
-        let (to, queue) = mpsc::channel(STREAM_QUEUE_MAX);
+        let (sender, queue) = mpsc::channel(STREAM_QUEUE_MAX);
         let bytes = Arc::new(AtomicUsize::new(0));
-        let replaced = self.slot.lock().replace(Queue { sender: to, bytes: Arc::clone(&bytes) });
+        let replaced = self.slot.lock().replace(Queue { sender, bytes: Arc::clone(&bytes) });
         let _open = StreamGuard::new(link);
         link.status.activate();
         let local = link.local.config.id;
@@ -200,14 +200,14 @@ impl Stream {
             }
         }
         if self.heartbeat.poll_tick(cx).is_ready() {
-            let beat = link_heartbeat();
-            sent += beat.encoded_len();
-            self.encoder.encode(&beat, &mut chunk);
+            let heartbeat = link_heartbeat();
+            sent += heartbeat.encoded_len();
+            self.encoder.encode(&heartbeat, &mut chunk);
         }
         if chunk.is_empty() {
             return Poll::Pending;
         }
-        self.link.metrics.sent_bytes.add(sent);
+        self.link.metrics.count_sent_bytes(sent);
         if let Some(segments) = &mut self.segments {
             segments.sample(&self.link.metrics);
         }
@@ -225,7 +225,7 @@ impl Drop for Stream {
             return;
         }
         link.status.deactivate(self.kind.name(), "write", &"the connection is closed");
-        link.metrics.sent_failures.add(1);
+        link.metrics.sent_failures.inc();
         tracing::warn!(
             "stream-writer-type" = self.kind.name(),
             "local-member-id" = %Hex(link.local.config.id),

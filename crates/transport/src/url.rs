@@ -17,11 +17,11 @@ const URLS_MAX: usize = 64;
 
 /// Validates the peer URLs of a request, and returns them normalized and sorted. Returns `None` if any URL is invalid,
 /// or if the list is empty.
-pub fn peer_urls(given: &[String]) -> Option<Vec<String>> {
+pub fn peer_urls(texts: &[String]) -> Option<Vec<String>> {
     let validate = |text: &String| {
         PeerUrl::parse(text).ok().filter(PeerUrl::is_well_formed).map(|url| url.text)
     };
-    let mut urls: Vec<String> = given.iter().map(validate).collect::<Option<_>>()?;
+    let mut urls: Vec<String> = texts.iter().map(validate).collect::<Option<_>>()?;
     urls.sort();
     (!urls.is_empty()).then_some(urls)
 }
@@ -78,7 +78,8 @@ impl PeerUrl {
         if rest.contains(|character: char| character.is_ascii_control()) {
             return Err(refuse("invalid control character in URL"));
         }
-        let authority = HeaderValue::from_str(authority).expect("no control characters");
+        let authority =
+            HeaderValue::from_str(authority).expect("a parsed authority has no control characters");
         Ok(Self { text: format!("{scheme}://{rest}"), secure, address, authority })
     }
 

@@ -140,7 +140,7 @@ fn request(
 ) -> Request<RequestBody> {
     let mut request = Request::new(body);
     *request.method_mut() = method;
-    *request.uri_mut() = path.parse().expect("a path of ours");
+    *request.uri_mut() = path.parse().expect("the transport's paths are valid URIs");
     let headers = request.headers_mut();
     headers.insert(HOST, url.authority.clone());
     headers.insert(SERVER_FROM, local.headers.id.clone());
@@ -164,21 +164,31 @@ pub(crate) async fn error_from_response(
 ) -> Error {
     let status = response.status();
     // A proxy between the members can return these status codes too, but its response has no cluster id header.
-    let is_of_member = response.headers().get(CLUSTER_ID) == Some(&local.headers.cluster_id);
+    let is_same_cluster = response.headers().get(CLUSTER_ID) == Some(&local.headers.cluster_id);
     match status {
-        StatusCode::GONE | StatusCode::FORBIDDEN if is_of_member => Error::Removed,
+        StatusCode::GONE | StatusCode::FORBIDDEN if is_same_cluster => Error::Removed,
         StatusCode::NOT_FOUND => Error::Unknown { peer, local: local.config.id },
         StatusCode::PRECONDITION_FAILED => {
-            let theirs = header_str(response.headers(), &CLUSTER_ID).to_owned();
+            let remote_cluster_id = header_str(response.headers(), &CLUSTER_ID).to_owned();
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-            precondition_error(local, peer, &theirs, String::from_utf8_lossy(&body).trim_end())
+            precondition_error(
+                local,
+                peer,
+                &remote_cluster_id,
+                String::from_utf8_lossy(&body).trim_end(),
+            )
         }
         other => Error::Status(other),
     }
 }
 
-fn precondition_error(local: &LocalMember, peer: u64, theirs: &str, body: &str) -> Error {
+fn precondition_error(
+    local: &LocalMember,
+    peer: u64,
+    remote_cluster_id: &str,
+    body: &str,
+) -> Error {
     match body {
         INCOMPATIBLE => {
             tracing::warn!(
@@ -191,7 +201,7 @@ fn precondition_error(local: &LocalMember, peer: u64, theirs: &str, body: &str) 
         MISMATCH => {
             tracing::warn!(
                 "remote-peer-id" = %Hex(peer),
-                "remote-peer-cluster-id" = theirs,
+                "remote-peer-cluster-id" = remote_cluster_id,
                 "local-member-id" = %Hex(local.config.id),
                 "local-member-cluster-id" = %Hex(local.config.cluster_id),
                 error = MISMATCH,

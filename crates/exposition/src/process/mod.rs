@@ -134,8 +134,9 @@ fn network_bytes() -> (u64, u64) {
     let names = lines.next().unwrap_or_default();
     let values = lines.next().unwrap_or_default();
     let value = |wanted: &str| {
-        let mut both = names.split(' ').zip(values.split(' '));
-        both.find(|(name, _)| *name == wanted)
+        let mut pairs = names.split(' ').zip(values.split(' '));
+        pairs
+            .find(|(name, _)| *name == wanted)
             .and_then(|(_, value)| value.parse().ok())
             .unwrap_or(0)
     };

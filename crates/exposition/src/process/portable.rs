@@ -48,12 +48,13 @@ mod tests {
 
     #[test]
     fn the_values_without_proc_are_those_that_linux_has_there() {
-        let usual = Process::observe();
+        let before = Process::observe();
         let values = observe();
         let after = Process::observe();
-        let [cpu_before, cpu, cpu_after] = [&usual, &values, &after].map(|of| of.cpu_seconds);
-        assert_eq!(values.max_fds, usual.max_fds);
-        assert_eq!(values.virtual_memory_max, usual.virtual_memory_max);
+        let [cpu_before, cpu, cpu_after] =
+            [&before, &values, &after].map(|process| process.cpu_seconds);
+        assert_eq!(values.max_fds, before.max_fds);
+        assert_eq!(values.virtual_memory_max, before.virtual_memory_max);
         assert!(values.open_fds >= 1.0 && values.open_fds <= values.max_fds);
         // `/proc` counts in hundredths of a second.
         assert!(cpu > 0.0 && (cpu_before - 1.0..cpu_after + 1.0).contains(&cpu), "{cpu}");

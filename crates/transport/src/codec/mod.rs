@@ -227,7 +227,7 @@ fn put_length_prefixed(message: &impl prost::Message, out: &mut BytesMut) {
     let length = message.encoded_len();
     out.reserve(LENGTH_BYTES + length);
     out.put_u64(length as u64);
-    message.encode(out).expect("a BytesMut grows as it must");
+    message.encode(out).expect("BytesMut grows on demand");
 }
 
 /// Decodes an untrusted message.

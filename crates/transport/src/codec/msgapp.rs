@@ -184,8 +184,8 @@ impl Entries {
             let Some(bytes) = self.length.and_then(|length| pending.take(length)) else {
                 return Ok(None);
             };
-            let taken = (bytes.len() + LENGTH_BYTES) as u64;
-            self.bytes_left = self.bytes_left.saturating_sub(taken);
+            let consumed = (bytes.len() + LENGTH_BYTES) as u64;
+            self.bytes_left = self.bytes_left.saturating_sub(consumed);
             self.length = None;
             self.left -= 1;
             self.read.push(Entry::decode(bytes)?);

@@ -95,8 +95,8 @@ fn what_claims_too_much_is_refused_before_it_comes() {
 
 #[test]
 fn messages_inside_messages_and_too_many_entries_are_refused() {
-    let inside = Message { responses: vec![link_heartbeat()], ..append(1, 0) };
-    assert!(matches!(parse_message(inside.encode_to_vec().into()), Err(DecodeError::Local)));
+    let nested = Message { responses: vec![link_heartbeat()], ..append(1, 0) };
+    assert!(matches!(parse_message(nested.encode_to_vec().into()), Err(DecodeError::Local)));
     let many = usize::try_from(ENTRIES_MAX).unwrap();
     let entries = |count: usize| Bytes::from([0x3a, 0].repeat(count));
     assert_eq!(parse_message(entries(many)).unwrap().entries.len(), many);
@@ -116,7 +116,7 @@ fn an_append_beyond_the_last_index_is_refused() {
 }
 
 /// Streams between three members of etcd 3.7.1, as they went over the wire.
-fn recorded() -> Vec<(String, Vec<u8>)> {
+fn recorded_streams() -> Vec<(String, Vec<u8>)> {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fixtures");
     let mut streams = Vec::new();
     for file in std::fs::read_dir(directory).unwrap() {
@@ -132,7 +132,7 @@ fn recorded() -> Vec<(String, Vec<u8>)> {
 fn streams_of_etcd_decode_and_encode_to_the_same_bytes() {
     let mut appends = 0;
     let mut kinds = std::collections::BTreeSet::new();
-    for (name, bytes) in recorded() {
+    for (name, bytes) in recorded_streams() {
         let parts: Vec<&str> = name.split('-').collect();
         let id = |text| u64::from_str_radix(text, 16).unwrap();
         let (kind, from, to) = match parts[..] {

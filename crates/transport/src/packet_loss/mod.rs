@@ -49,8 +49,7 @@ impl SegmentCounter {
         }
         self.next_sample = now + SAMPLE_INTERVAL;
         if let Some((sent, lost)) = sent_and_lost_segments(self.socket.as_fd()) {
-            metrics.sent_segments.add(advance(&mut self.sent, sent));
-            metrics.lost_segments.add(advance(&mut self.lost, lost));
+            metrics.count_segments(advance(&mut self.sent, sent), advance(&mut self.lost, lost));
         }
     }
 }

@@ -54,7 +54,7 @@ pub(crate) struct Fake {
 }
 
 impl Fake {
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         // The receiver is gone once the test has ended.
         let _ = self.events.send(event);
     }
@@ -65,7 +65,7 @@ impl Raft for Fake {
         if let Some(refused) = self.refuse.lock().clone() {
             return Err(refused);
         }
-        self.tell(Event::Message(Box::new(message)));
+        self.emit(Event::Message(Box::new(message)));
         Ok(())
     }
 
@@ -74,7 +74,7 @@ impl Raft for Fake {
     }
 
     fn report_unreachable(&self, id: u64) {
-        self.tell(Event::Unreachable(id));
+        self.emit(Event::Unreachable(id));
     }
 
     fn report_down(&self, _: u64) {
@@ -84,11 +84,11 @@ impl Raft for Fake {
     fn report_connected(&self, _: u64) {}
 
     fn report_snapshot(&self, id: u64, sent: bool) {
-        self.tell(Event::Sent(id, sent));
+        self.emit(Event::Sent(id, sent));
     }
 
     fn report_removed(&self, _: u64) {
-        self.tell(Event::Removed);
+        self.emit(Event::Removed);
     }
 
     fn receive_snapshot(
@@ -117,7 +117,7 @@ impl Raft for Fake {
             let index = crate::snapshot::snapshot_index(&message).unwrap_or_default();
             let whole = failed.is_none();
             let rows = database.are_rows();
-            self.tell(Event::Database { index, bytes, sum, whole, rows });
+            self.emit(Event::Database { index, bytes, sum, whole, rows });
             failed.map_or(Ok(()), |error| Err(SnapshotRefused::Save(error.to_string())))
         })
     }
@@ -153,9 +153,9 @@ impl Member {
             runtime: tokio::runtime::Handle::current(),
         };
         change(&mut config);
-        let (told, events) = mpsc::unbounded_channel();
+        let (event_sender, events) = mpsc::unbounded_channel();
         let raft = Arc::new(Fake {
-            events: told,
+            events: event_sender,
             removed: Mutex::default(),
             refuse: Mutex::default(),
             down: Notify::new(),
@@ -190,13 +190,13 @@ impl Member {
     pub(crate) async fn wait<T>(&mut self, mut pick: impl FnMut(Event) -> Option<T>) -> T {
         let picked = async {
             loop {
-                let event = self.events.recv().await.expect("the transport holds the other end");
+                let event = self.events.recv().await.expect("the transport keeps the sender alive");
                 if let Some(picked) = pick(event) {
                     return picked;
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, picked).await.expect("an event")
+        tokio::time::timeout(PATIENCE, picked).await.expect("the event arrives in time")
     }
 
     pub(crate) async fn wait_for(&mut self, expected: &Event) {
@@ -248,7 +248,7 @@ async fn accept(
             let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
                 let path = request.uri().path().to_owned();
                 let response = transport.serve(&remote.to_string(), request).await;
-                raft.tell(Event::Answered(path, response.status().as_u16()));
+                raft.emit(Event::Answered(path, response.status().as_u16()));
                 Ok::<_, Infallible>(response)
             });
             let io = TokioIo::new(IdleTimeout::for_writes(stream, Duration::from_secs(5)));
@@ -272,7 +272,7 @@ pub(crate) async fn cluster<const N: usize>() -> [Member; N] {
         let id = member.id;
         member.asked_by((1..=N as u64).filter(|other| *other != id)).await;
     }
-    members.try_into().unwrap_or_else(|_| unreachable!("N members"))
+    members.try_into().unwrap_or_else(|_| unreachable!("exactly N members were started"))
 }
 
 pub(crate) fn message(kind: MessageType, from: u64, to: u64) -> Message {

@@ -1,10 +1,10 @@
 //! Members with real sockets between them.
 
-mod dials;
-mod distance;
 mod identity;
 pub(crate) mod member;
 mod refusals;
-mod secured;
+mod slow_peers;
 mod snapshots;
 mod streams;
+mod tls;
+mod unreachable_peers;

@@ -22,7 +22,7 @@ fn headers() -> Vec<(&'static str, String)> {
     ]
 }
 
-async fn ask(
+async fn http_request(
     member: &Member,
     method: &str,
     path: &str,
@@ -51,11 +51,11 @@ async fn requests_are_checked_in_etcds_order() {
         all
     };
     let stream = "/raft/stream/msgapp/2";
-    let good = headers();
+    let valid = headers();
     let cases = [
-        ("GET", "/raft", good.clone(), 405, "Method Not Allowed\n"),
-        ("GET", "/raft/snapshot", good.clone(), 405, "Method Not Allowed\n"),
-        ("POST", stream, good.clone(), 405, "Method Not Allowed\n"),
+        ("GET", "/raft", valid.clone(), 405, "Method Not Allowed\n"),
+        ("GET", "/raft/snapshot", valid.clone(), 405, "Method Not Allowed\n"),
+        ("POST", stream, valid.clone(), 405, "Method Not Allowed\n"),
         ("POST", "/raft", without("X-Server-Version"), 412, "incompatible version\n"),
         ("POST", "/raft", with("X-Server-Version", "2.3.8"), 412, "incompatible version\n"),
         ("POST", "/raft", with("X-Server-Version", "nonsense"), 412, "incompatible version\n"),
@@ -63,26 +63,26 @@ async fn requests_are_checked_in_etcds_order() {
         ("POST", "/raft", with("X-Etcd-Cluster-ID", "c2"), 412, "cluster ID mismatch\n"),
         ("GET", stream, with("X-Etcd-Cluster-ID", "c2"), 412, "cluster ID mismatch\n"),
         ("POST", "/raft/snapshot", without("X-Etcd-Cluster-ID"), 412, "cluster ID mismatch\n"),
-        ("GET", "/raft/stream/other/2", good.clone(), 404, "invalid path\n"),
-        ("GET", "/raft/stream/msgapp", good.clone(), 404, "invalid path\n"),
-        ("GET", "/raft/stream/msgapp/x", good.clone(), 404, "invalid from\n"),
-        ("GET", "/raft/stream/msgapp/", good.clone(), 404, "invalid from\n"),
-        ("GET", stream, good.clone(), 404, "error sender not found\n"),
-        ("GET", "/raft/", good.clone(), 404, "404 page not found\n"),
-        ("POST", "/raft", good.clone(), 400, "error unmarshalling raft message\n"),
+        ("GET", "/raft/stream/other/2", valid.clone(), 404, "invalid path\n"),
+        ("GET", "/raft/stream/msgapp", valid.clone(), 404, "invalid path\n"),
+        ("GET", "/raft/stream/msgapp/x", valid.clone(), 404, "invalid from\n"),
+        ("GET", "/raft/stream/msgapp/", valid.clone(), 404, "invalid from\n"),
+        ("GET", stream, valid.clone(), 404, "error sender not found\n"),
+        ("GET", "/raft/", valid.clone(), 404, "404 page not found\n"),
+        ("POST", "/raft", valid.clone(), 400, "error unmarshalling raft message\n"),
     ];
     for (method, path, headers, status, text) in cases {
-        let (got, head, body) = ask(&one, method, path, &headers, b"\xff").await;
+        let (got, head, body) = http_request(&one, method, path, &headers, b"\xff").await;
         assert_eq!((got, body.as_str()), (status, text), "{method} {path}");
         assert_eq!(head.contains("\r\nallow: "), status == 405, "{head}");
-        let of_cluster = status != 405 && path != "/raft/";
-        assert_eq!(head.contains("\r\nx-etcd-cluster-id: c1\r\n"), of_cluster, "{head}");
-        let versioned = of_cluster && path.contains("stream");
+        let has_cluster_id = status != 405 && path != "/raft/";
+        assert_eq!(head.contains("\r\nx-etcd-cluster-id: c1\r\n"), has_cluster_id, "{head}");
+        let versioned = has_cluster_id && path.contains("stream");
         assert_eq!(head.contains("\r\nx-server-version: 3.7.1\r\n"), versioned, "{head}");
         assert!(head.contains("content-type: text/plain; charset=utf-8"), "{head}");
         assert!(head.contains("x-content-type-options: nosniff"), "{head}");
     }
-    let (status, head, _) = ask(&one, "GET", "/raft/stream", &[], b"").await;
+    let (status, head, _) = http_request(&one, "GET", "/raft/stream", &[], b"").await;
     assert_eq!((status, head.contains("\r\nlocation: /raft/stream/\r\n")), (307, true));
 }
 
@@ -94,10 +94,11 @@ async fn a_stream_for_another_member_and_one_from_a_removed_member_are_refused()
     let mut wrong = headers();
     wrong.pop();
     wrong.push(("X-Raft-To", "3".to_owned()));
-    let (status, _, body) = ask(&one, "GET", "/raft/stream/message/2", &wrong, b"").await;
+    let (status, _, body) = http_request(&one, "GET", "/raft/stream/message/2", &wrong, b"").await;
     assert_eq!((status, body.as_str()), (412, "to field mismatch\n"));
     one.raft.removed.lock().insert(2);
-    let (status, _, body) = ask(&one, "GET", "/raft/stream/message/2", &headers(), b"").await;
+    let (status, _, body) =
+        http_request(&one, "GET", "/raft/stream/message/2", &headers(), b"").await;
     assert_eq!((status, body.as_str()), (410, "removed member\n"));
 }
 
@@ -105,19 +106,22 @@ async fn a_stream_for_another_member_and_one_from_a_removed_member_are_refused()
 async fn what_a_post_brings_is_taken_or_refused_as_raft_says() {
     let mut one = Member::start(1).await;
     let vote = message(MessageType::MsgVote, 2, 1);
-    let (status, _, body) = ask(&one, "POST", "/raft", &headers(), &vote.encode_to_vec()).await;
+    let (status, _, body) =
+        http_request(&one, "POST", "/raft", &headers(), &vote.encode_to_vec()).await;
     assert_eq!((status, body.as_str()), (204, ""));
     assert_eq!(one.message().await, vote);
-    let elsewhere = message(MessageType::MsgVote, 2, 7).encode_to_vec();
-    let (status, _, body) = ask(&one, "POST", "/raft", &headers(), &elsewhere).await;
+    let misaddressed = message(MessageType::MsgVote, 2, 7).encode_to_vec();
+    let (status, _, body) = http_request(&one, "POST", "/raft", &headers(), &misaddressed).await;
     assert_eq!((status, body.as_str()), (500, "error processing raft message\n"));
     *one.raft.refuse.lock() = Some(MessageRefused::Full);
-    let (status, _, _) = ask(&one, "POST", "/raft", &headers(), &vote.encode_to_vec()).await;
+    let (status, _, _) =
+        http_request(&one, "POST", "/raft", &headers(), &vote.encode_to_vec()).await;
     assert_eq!(status, 500);
-    assert_eq!(one.transport.metrics().peer(2).received_failures.value(), 1);
+    assert_eq!(one.transport.metrics().peer(2).received_failures.get(), 1);
     *one.raft.refuse.lock() = None;
     one.raft.removed.lock().insert(2);
-    let (status, _, _) = ask(&one, "POST", "/raft", &headers(), &vote.encode_to_vec()).await;
+    let (status, _, _) =
+        http_request(&one, "POST", "/raft", &headers(), &vote.encode_to_vec()).await;
     assert_eq!(status, 500);
 }
 
@@ -128,19 +132,20 @@ async fn what_is_no_snapshot_is_refused() {
         [&(message.encoded_len() as u64).to_be_bytes()[..], &message.encode_to_vec()].concat()
     };
     let vote = sized(&message(MessageType::MsgVote, 2, 1));
-    let elsewhere = sized(&super::member::snapshot(2, 7, 5));
+    let misaddressed = sized(&super::member::snapshot(2, 7, 5));
     for (body, status, text) in [
         (&[][..], 400, "failed to decode raft message (EOF)\n"),
         (&[0, 0, 0][..], 400, "failed to decode raft message (unexpected EOF)\n"),
         (&[0xff; 8][..], 400, "failed to decode raft message (rafthttp: error limit exceeded)\n"),
         (&vote[..], 400, "wrong raft message type\n"),
         (
-            &elsewhere[..],
+            &misaddressed[..],
             500,
             "failed to process raft message (cannot process message to mismatch member)\n",
         ),
     ] {
-        let (got, _, response) = ask(&one, "POST", "/raft/snapshot", &headers(), body).await;
+        let (got, _, response) =
+            http_request(&one, "POST", "/raft/snapshot", &headers(), body).await;
         assert_eq!((got, response.as_str()), (status, text));
     }
 }
@@ -149,21 +154,21 @@ async fn what_is_no_snapshot_is_refused() {
 async fn a_member_is_asked_for_other_things_by_one_request() {
     let one = Member::start(1).await;
     let dialer = Dialer::new(Duration::from_secs(10), None);
-    let ask = |url: String, path: &'static str, timeout| {
+    let http_request = |url: String, path: &'static str, timeout| {
         let request = http::Request::get(path).body(Bytes::new()).unwrap();
         let dialer = dialer.clone();
         async move { dialer.request(&url, request, timeout).await }
     };
-    let response = ask(one.url(), "/members", Duration::from_secs(10)).await.unwrap();
+    let response = http_request(one.url(), "/members", Duration::from_secs(10)).await.unwrap();
     assert_eq!(
         (response.status().as_u16(), &response.body()[..]),
         (404, &b"404 page not found\n"[..])
     );
-    let response = ask(one.url(), "/raft/probing", Duration::from_secs(10)).await.unwrap();
+    let response = http_request(one.url(), "/raft/probing", Duration::from_secs(10)).await.unwrap();
     assert_eq!(response.status().as_u16(), 200);
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
-    let late = ask(url, "/members", Duration::from_millis(10)).await;
+    let late = http_request(url, "/members", Duration::from_millis(10)).await;
     assert!(matches!(late, Err(Error::Timeout(_))), "{late:?}");
 }
 
@@ -171,16 +176,16 @@ async fn a_member_is_asked_for_other_things_by_one_request() {
 async fn connections_come_from_the_address_that_was_chosen() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let ask = async |local: &str| {
+    let http_request = async |local: &str| {
         let dialer = Dialer::new(Duration::from_secs(10), None);
         let dialer = dialer.with_local_address(Some(local.parse().unwrap()));
         let request = http::Request::get("/version").body(Bytes::new()).unwrap();
         dialer.request(&url, request, Duration::from_secs(10)).await
     };
     let accepted = async { listener.accept().await.unwrap().1 };
-    let (_, from) = tokio::join!(ask("127.0.0.2"), accepted);
+    let (_, from) = tokio::join!(http_request("127.0.0.2"), accepted);
     assert_eq!(from.ip().to_string(), "127.0.0.2");
-    let failed = ask("::1").await.expect_err("another family").to_string();
+    let failed = http_request("::1").await.expect_err("the address families differ").to_string();
     assert!(failed.contains("the peer has no address that ::1 can reach"), "{failed}");
 }
 
@@ -189,7 +194,7 @@ async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let dialer = Dialer::new(Duration::from_secs(10), None);
-    let ask = async || {
+    let http_request = async || {
         let request = http::Request::post("/leases").body(Bytes::from_static(b"?")).unwrap();
         let response = dialer.request_idempotent(&url, request, Duration::from_secs(10)).await;
         response.unwrap().into_body()
@@ -212,10 +217,10 @@ async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
         }
     };
     tokio::select! {
-        () = serve => unreachable!("it serves for ever"),
+        () = serve => unreachable!("the server never returns"),
         () = async {
             for connection in ["0", "0", "1", "1", "2"] {
-                assert_eq!(ask().await, connection);
+                assert_eq!(http_request().await, connection);
             }
         } => {}
     }
@@ -224,7 +229,7 @@ async fn questions_that_may_arrive_twice_share_a_connection_while_it_lasts() {
 #[tokio::test]
 async fn probes_are_answered() {
     let one = Member::start(1).await;
-    let (status, head, body) = ask(&one, "GET", "/raft/probing", &[], b"").await;
+    let (status, head, body) = http_request(&one, "GET", "/raft/probing", &[], b"").await;
     assert_eq!((status, head.contains("text/plain; charset=utf-8")), (200, true));
     assert!(body.starts_with("{\"OK\":true,\"Now\":\"") && body.ends_with("\"}\n"), "{body}");
 }
@@ -251,14 +256,14 @@ async fn members_of_two_clusters_do_not_talk() {
 
 #[test]
 fn the_path_says_whether_a_request_is_the_transports() {
-    for (path, ours) in [
+    for (path, is_served) in [
         ("/raft", true),
         ("/raft/", true),
         ("/raft/probing", true),
         ("/rafts", false),
         ("/", false),
     ] {
-        assert_eq!(crate::Transport::serves(path), ours, "{path}");
+        assert_eq!(crate::Transport::serves(path), is_served, "{path}");
     }
 }
 
@@ -273,14 +278,14 @@ async fn addresses_that_are_none_are_refused() {
 #[tokio::test]
 async fn only_a_sender_that_may_join_is_remembered() {
     let one = Member::start(1).await;
-    let mut named = headers();
-    named.push(("X-PeerURLs", "http://127.0.0.1:1".to_owned()));
+    let mut with_peer_urls = headers();
+    with_peer_urls.push(("X-PeerURLs", "http://127.0.0.1:1".to_owned()));
     let vote = message(MessageType::MsgVote, 2, 1).encode_to_vec();
     one.raft.removed.lock().insert(2);
-    ask(&one, "POST", "/raft", &named, &vote).await;
+    http_request(&one, "POST", "/raft", &with_peer_urls, &vote).await;
     assert!(!one.transport.knows(2));
     one.raft.removed.lock().remove(&2);
-    ask(&one, "POST", "/raft", &named, &vote).await;
+    http_request(&one, "POST", "/raft", &with_peer_urls, &vote).await;
     assert!(one.transport.knows(2));
     one.transport.remove_peer(2);
     assert!(!one.transport.knows(2));

@@ -15,8 +15,8 @@ const PIECE: usize = 64 << 10;
 /// Returns a source of `pieces` chunks, and a counter of the bytes produced so far.
 fn source(pieces: u64) -> (SnapshotSource, Arc<AtomicU64>) {
     let (to, chunks) = mpsc::channel(2);
-    let made = Arc::new(AtomicU64::new(0));
-    let counted = Arc::clone(&made);
+    let produced = Arc::new(AtomicU64::new(0));
+    let counted = Arc::clone(&produced);
     tokio::spawn(async move {
         for number in 0..pieces {
             counted.fetch_add(PIECE as u64, Ordering::Relaxed);
@@ -26,7 +26,7 @@ fn source(pieces: u64) -> (SnapshotSource, Arc<AtomicU64>) {
             }
         }
     });
-    (SnapshotSource { size: Some(pieces * PIECE as u64), chunks }, made)
+    (SnapshotSource { size: Some(pieces * PIECE as u64), chunks }, produced)
 }
 
 fn sum(pieces: u64) -> u64 {
@@ -36,19 +36,19 @@ fn sum(pieces: u64) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_of_fifty_megabytes_arrives_whole() {
     let [mut one, mut two] = cluster().await;
-    let (database, made) = source(800);
+    let (database, produced) = source(800);
     let bytes = database.size.unwrap();
     one.transport.send_snapshot(snapshot(1, 2, 77), database);
     two.wait_for(&Event::Database { index: 77, bytes, sum: sum(800), whole: true, rows: false })
         .await;
     one.wait_for(&Event::Sent(2, true)).await;
-    assert_eq!(made.load(Ordering::Relaxed), bytes);
+    assert_eq!(produced.load(Ordering::Relaxed), bytes);
     let sent = one.transport.metrics().peer(2);
     let received = two.transport.metrics().peer(1);
-    assert_eq!((sent.snapshot_send.success.value(), sent.snapshot_send.failures.value()), (1, 0));
-    assert_eq!(sent.snapshot_send.inflight.value(), Some(0));
-    assert_eq!(sent.snapshot_send.seconds.snapshot().count, 1);
-    assert!(received.received_bytes.value() > bytes);
+    assert_eq!((sent.snapshot_send.success.get(), sent.snapshot_send.failures.get()), (1, 0));
+    assert_eq!(sent.snapshot_send.inflight.get(), 0);
+    assert_eq!(sent.snapshot_send.seconds.get_sample_count(), 1);
+    assert!(received.received_bytes.get() > bytes);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -65,7 +65,7 @@ async fn rows_go_to_who_says_that_it_takes_them_and_come_without_a_size() {
         to.send(Ok(Bytes::from_static(&[1, 2]))).await.unwrap();
         one.transport.send_snapshot(snapshot(1, 2, 77), SnapshotSource { size: None, chunks });
         let receives = &two.transport.metrics().peer(1).snapshot_receive;
-        while receives.inflight.value() != Some(1) {
+        while receives.inflight.get() != 1 {
             tokio::task::yield_now().await;
         }
         if !whole {
@@ -96,14 +96,14 @@ async fn a_new_member_says_that_it_takes_rows_before_it_has_streams() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_receiver_does_not_take_is_not_made() {
     let mut one = Member::start(1).await;
-    let deaf = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    one.transport.add_peer(2, &[format!("http://{}", deaf.local_addr().unwrap())]);
+    let unresponsive = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    one.transport.add_peer(2, &[format!("http://{}", unresponsive.local_addr().unwrap())]);
     // The snapshot is far larger than the socket buffers.
-    let (database, made) = source(16 << 10);
+    let (database, produced) = source(16 << 10);
     one.transport.send_snapshot(snapshot(1, 2, 77), database);
     let mut seen = 0;
     let post = loop {
-        let (stream, _) = deaf.accept().await.unwrap();
+        let (stream, _) = unresponsive.accept().await.unwrap();
         let mut head = [0; 4];
         stream.readable().await.unwrap();
         if stream.peek(&mut head).await.unwrap() == 4 && &head == b"POST" {
@@ -115,24 +115,24 @@ async fn what_the_receiver_does_not_take_is_not_made() {
     };
     // Wait until the sender is blocked, which is the case once it stops reading from the snapshot source.
     let mut before = u64::MAX;
-    while before != made.load(Ordering::Relaxed) {
-        before = made.load(Ordering::Relaxed);
-        let (stream, _) = deaf.accept().await.unwrap();
+    while before != produced.load(Ordering::Relaxed) {
+        before = produced.load(Ordering::Relaxed);
+        let (stream, _) = unresponsive.accept().await.unwrap();
         drop(stream);
     }
     assert!(before < 64 << 20, "{before} bytes for a receiver that takes none");
     drop(post);
     one.wait_for(&Event::Unreachable(2)).await;
     one.wait_for(&Event::Sent(2, false)).await;
-    assert_eq!(one.transport.metrics().peer(2).snapshot_send.failures.value(), 1);
+    assert_eq!(one.transport.metrics().peer(2).snapshot_send.failures.get(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_that_ends_early_is_not_taken_for_whole() {
     let [mut one, mut two] = cluster().await;
-    for wrong in [-1_i64, 1] {
+    for size_error in [-1_i64, 1] {
         let (mut database, _) = source(10);
-        database.size = database.size.unwrap().checked_add_signed(-wrong);
+        database.size = database.size.unwrap().checked_add_signed(-size_error);
         one.transport.send_snapshot(snapshot(1, 2, 77), database);
         let whole = two
             .wait(|event| match event {
@@ -140,7 +140,7 @@ async fn a_database_that_ends_early_is_not_taken_for_whole() {
                 _ => None,
             })
             .await;
-        assert!(!whole, "{wrong}");
+        assert!(!whole, "{size_error}");
         one.wait_for(&Event::Sent(2, false)).await;
     }
 }
@@ -149,13 +149,13 @@ async fn a_database_that_ends_early_is_not_taken_for_whole() {
 async fn a_receiver_that_does_not_want_a_snapshot_says_so_before_it_has_come() {
     let [mut one, two] = cluster().await;
     two.raft.removed.lock().insert(1);
-    let (database, made) = source(16 << 10);
+    let (database, produced) = source(16 << 10);
     one.transport.send_snapshot(snapshot(1, 2, 77), database);
     one.wait_for(&Event::Sent(2, false)).await;
-    assert!(made.load(Ordering::Relaxed) < 512 << 20);
+    assert!(produced.load(Ordering::Relaxed) < 512 << 20);
     let received = two.transport.metrics().peer(1);
     assert_eq!(
-        (received.snapshot_receive.failures.value(), received.snapshot_receive.success.value()),
+        (received.snapshot_receive.failures.get(), received.snapshot_receive.success.get()),
         (1, 0)
     );
 }
@@ -185,9 +185,9 @@ async fn the_end_of_a_snapshot_is_reported_when_its_peer_is_removed() {
     one.wait_for(&Event::Sent(2, false)).await;
     one.transport.add_peer(2, &["http://127.0.0.1:1"]);
     let chunks = 1;
-    let (_never, waiting) = mpsc::channel(1);
+    let (_never, stalled) = mpsc::channel(1);
     one.transport
-        .send_snapshot(snapshot(1, 2, 78), SnapshotSource { size: Some(chunks), chunks: waiting });
+        .send_snapshot(snapshot(1, 2, 78), SnapshotSource { size: Some(chunks), chunks: stalled });
     one.transport.remove_peer(2);
     one.wait_for(&Event::Sent(2, false)).await;
 }

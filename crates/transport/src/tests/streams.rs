@@ -19,9 +19,9 @@ async fn messages_arrive_as_they_were_sent_and_in_order() {
     let appends: Vec<_> = (5..1505).map(|index| append(1, 2, index, "x")).collect();
     let others: Vec<_> = (0..1500)
         .map(|number| {
-            let mut beat = message(MessageType::MsgHeartbeat, 1, 2);
-            beat.commit = Some(number);
-            beat
+            let mut heartbeat = message(MessageType::MsgHeartbeat, 1, 2);
+            heartbeat.commit = Some(number);
+            heartbeat
         })
         .collect();
     let both = appends.iter().zip(&others);
@@ -38,8 +38,8 @@ async fn messages_arrive_as_they_were_sent_and_in_order() {
     assert!(got_appends == appends, "appends differ");
     assert!(got_others == others, "others differ");
     let bytes = appends.iter().chain(&others).map(prost::Message::encoded_len).sum::<usize>();
-    assert!(one.transport.metrics().peer(2).sent_bytes.value() >= bytes as u64);
-    assert!(two.transport.metrics().peer(1).received_bytes.value() > 0);
+    assert!(one.transport.metrics().peer(2).sent_bytes.get() >= bytes as u64);
+    assert!(two.transport.metrics().peer(1).received_bytes.get() > 0);
     assert_eq!((one.transport.active_peers(), two.transport.active_peers()), (1, 1));
 }
 
@@ -106,7 +106,7 @@ async fn a_member_that_is_not_known_yet_is_answered() {
 }
 
 /// Asks for a stream and never reads it.
-async fn deaf(member: &Member, id: u64) -> TcpStream {
+async fn open_unread_stream(member: &Member, id: u64) -> TcpStream {
     let mut stream = TcpStream::connect(member.address).await.unwrap();
     let request = format!(
         "GET /raft/stream/message/{id:x} HTTP/1.1\r\nHost: x\r\nX-Server-From: {id:x}\r\n\
@@ -127,17 +127,17 @@ async fn a_peer_that_reads_nothing_loses_its_messages_and_holds_up_nobody() {
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
     one.transport.add_peer(3, &[url]);
-    let _deaf = deaf(&one, 3).await;
+    let _deaf = open_unread_stream(&one, 3).await;
     let proposal = append(1, 3, 1, vec![7; 4096]);
-    let beat = message(MessageType::MsgHeartbeat, 1, 2);
+    let heartbeat = message(MessageType::MsgHeartbeat, 1, 2);
     for _ in 0..20 {
         one.transport.send(std::iter::repeat_n(proposal.clone(), 1000));
-        one.transport.send([beat.clone()]);
-        assert_eq!(two.message().await, beat);
+        one.transport.send([heartbeat.clone()]);
+        assert_eq!(two.message().await, heartbeat);
     }
     one.wait_for(&Event::Unreachable(3)).await;
-    assert!(one.transport.metrics().peer(3).sent_failures.value() > 1000);
-    assert_eq!(one.transport.metrics().peer(2).sent_failures.value(), 0);
+    assert!(one.transport.metrics().peer(3).sent_failures.get() > 1000);
+    assert_eq!(one.transport.metrics().peer(2).sent_failures.get(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -197,7 +197,7 @@ async fn a_stream_that_says_nothing_is_dialed_again() {
         }
         open.push(stream);
     }
-    assert!(one.transport.metrics().peer(2).disconnected.value() > 0);
+    assert!(one.transport.metrics().peer(2).disconnected.get() > 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -222,21 +222,22 @@ async fn a_peer_that_asks_while_it_is_removed_gets_a_stream_that_has_ended() {
     one.transport.remove_peer(2);
     let mut late = peer.attach(StreamType::MsgApp);
     assert!(poll_fn(|cx| late.poll_chunk(cx)).await.is_none());
-    assert_eq!(one.transport.metrics().peer(2).active.value(), Some(0));
+    let metrics = one.transport.metrics().peer(2);
+    assert_eq!(std::sync::LazyLock::get(&metrics.active).map(|gauge| gauge.get()), Some(0));
     drop(two);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_to_nobody_and_to_strangers_are_dropped() {
     let [mut one, mut two] = cluster().await;
-    let beat = message(MessageType::MsgHeartbeat, 1, 2);
+    let heartbeat = message(MessageType::MsgHeartbeat, 1, 2);
     one.transport.send([
         message(MessageType::MsgHeartbeat, 1, 0),
         message(MessageType::MsgHeartbeat, 1, 9),
         super::member::snapshot(1, 2, 5),
-        beat.clone(),
+        heartbeat.clone(),
     ]);
-    assert_eq!(two.message().await, beat);
+    assert_eq!(two.message().await, heartbeat);
     one.wait_for(&Event::Sent(2, false)).await;
 }
 
@@ -265,10 +266,10 @@ async fn what_waits_in_a_stream_that_is_replaced_is_lost_and_reported() {
     assert!(poll_fn(|cx| first.poll_chunk(cx)).await.is_none());
     drop(first);
     one.wait_for(&Event::Unreachable(2)).await;
-    let beat = message(MessageType::MsgHeartbeat, 1, 2);
-    one.transport.send([beat.clone()]);
+    let heartbeat = message(MessageType::MsgHeartbeat, 1, 2);
+    one.transport.send([heartbeat.clone()]);
     let chunk = poll_fn(|cx| second.poll_chunk(cx)).await.unwrap();
-    assert_eq!(chunk[8..], beat.encode_to_vec());
+    assert_eq!(chunk[8..], heartbeat.encode_to_vec());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -281,11 +282,11 @@ async fn a_stream_that_has_nothing_to_say_says_that_it_lives() {
         [(StreamType::MsgApp, &[0][..]), (StreamType::Message, &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8])]
     {
         // The timer starts inside `attach`.
-        let began = Instant::now();
+        let started = Instant::now();
         let mut stream = peer.attach(kind);
         let chunk = poll_fn(|cx| stream.poll_chunk(cx)).await.unwrap();
         assert_eq!(chunk, heartbeat);
-        assert!(began.elapsed() >= short / 3);
+        assert!(started.elapsed() >= short / 3);
     }
 }
 
@@ -298,10 +299,10 @@ async fn what_waits_is_bounded_in_bytes_too() {
     // The entries share one buffer.
     large.entries = std::iter::repeat_n(large.entries.remove(0), 600).collect();
     one.transport.send([large.clone()]);
-    assert_eq!(one.transport.metrics().peer(2).sent_failures.value(), 0, "the first is taken");
+    assert_eq!(one.transport.metrics().peer(2).sent_failures.get(), 0, "the first is taken");
     one.transport.send([large]);
     one.wait_for(&Event::Unreachable(2)).await;
-    assert_eq!(one.transport.metrics().peer(2).sent_failures.value(), 1);
+    assert_eq!(one.transport.metrics().peer(2).sent_failures.get(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -313,7 +314,7 @@ async fn what_clients_of_a_follower_write_in_a_burst_is_not_lost() {
     proposal.r#type = Some(MessageType::MsgProp as i32);
     // The proposals share one buffer.
     one.transport.send(std::iter::repeat_n(proposal, 400));
-    assert_eq!(one.transport.metrics().peer(2).sent_failures.value(), 0);
+    assert_eq!(one.transport.metrics().peer(2).sent_failures.get(), 0);
 }
 
 /// Returns the first event that raft sees when a POST gets this response. `head` is the status line and headers.

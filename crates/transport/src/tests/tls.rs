@@ -32,8 +32,8 @@ fn client(trusted: &rcgen::Certificate) -> Arc<rustls::ClientConfig> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_are_dialed_with_the_certificates_of_the_moment() {
     let served = certificate();
-    let right = client(&served.cert);
-    let wrong = client(&certificate().cert);
+    let trusting_client = client(&served.cert);
+    let distrusting_client = client(&certificate().cert);
     let key = PrivateKeyDer::try_from(served.signing_key.serialize_der()).unwrap();
     let server = rustls::ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -43,7 +43,7 @@ async fn peers_are_dialed_with_the_certificates_of_the_moment() {
         .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
-    let trusted = Arc::new(parking_lot::Mutex::new(wrong));
+    let trusted = Arc::new(parking_lot::Mutex::new(distrusting_client));
     let now = Arc::clone(&trusted);
     let mut one = Member::start_with(1, |config| {
         config.dialer.tls = Some(crate::ClientTls {
@@ -68,7 +68,7 @@ async fn peers_are_dialed_with_the_certificates_of_the_moment() {
         }
     });
     one.wait_for(&Event::Unreachable(2)).await;
-    *trusted.lock() = right;
+    *trusted.lock() = trusting_client;
     one.transport.send([message(MessageType::MsgVote, 1, 2)]);
     serving.await.unwrap();
 }

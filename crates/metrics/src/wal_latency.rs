@@ -10,12 +10,12 @@ use crate::recent::RecentDurations;
 
 /// The start time of the WAL write in progress, and the durations of the most recent fsyncs.
 #[derive(Debug, Default)]
-pub struct LogTimes {
+pub struct WalLatency {
     writing_since: Mutex<Option<Instant>>,
     syncs: RecentDurations,
 }
 
-impl LogTimes {
+impl WalLatency {
     /// Records the start of a write. This is called both when the write is queued and when it starts, and the earlier
     /// time is used.
     pub fn begin_write(&self, now: Instant) {
@@ -59,19 +59,19 @@ mod tests {
 
     #[test]
     fn a_slow_disk_shows_until_it_is_fast_again_or_idle() {
-        let times = LogTimes::default();
+        let times = WalLatency::default();
         let now = Instant::now();
-        let shows = |after: Duration, line: &str| {
+        let exports = |after: Duration, line: &str| {
             let mut text = String::new();
             times.render(&mut text, now + after);
             text.contains(line)
         };
         times.begin_write(now);
-        assert!(shows(AGE_MAX, "pending_seconds 20\n"));
+        assert!(exports(AGE_MAX, "pending_seconds 20\n"));
         times.end_write(now, &[Duration::from_secs(1); SAMPLES_MAX]);
-        assert!(shows(AGE_MAX, "pending_seconds 0\n"));
-        assert!(shows(Duration::ZERO, "sync_seconds 1\n") && !shows(AGE_MAX, "sync_seconds"));
+        assert!(exports(AGE_MAX, "pending_seconds 0\n"));
+        assert!(exports(Duration::ZERO, "sync_seconds 1\n") && !exports(AGE_MAX, "sync_seconds"));
         times.end_write(now, &[Duration::from_millis(1); 5]);
-        assert!(shows(Duration::ZERO, "sync_seconds 0.001\n"));
+        assert!(exports(Duration::ZERO, "sync_seconds 0.001\n"));
     }
 }

@@ -33,12 +33,12 @@ async fn read_until(stream: &mut TcpStream, end: &[u8]) -> Option<Vec<u8>> {
 async fn an_answer_that_keeps_coming_may_take_longer_than_its_request_may_wait() {
     let (listener, url) = listener().await;
     let timeout = Duration::from_secs(3);
-    let piece = vec![7; 6 << 20];
+    let payload = vec![7; 6 << 20];
     let serve = async {
         let (mut stream, _) = listener.accept().await.unwrap();
         read_until(&mut stream, b"\r\n\r\n").await.unwrap();
-        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", piece.len() + 1);
-        stream.write_all(&[head.as_bytes(), &piece].concat()).await.unwrap();
+        let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", payload.len() + 1);
+        stream.write_all(&[head.as_bytes(), &payload].concat()).await.unwrap();
         // Simulate a slow link.
         tokio::time::sleep(timeout).await;
         stream.write_all(b"!").await.unwrap();
@@ -46,7 +46,7 @@ async fn an_answer_that_keeps_coming_may_take_longer_than_its_request_may_wait()
     let dialer = Dialer::new(PATIENCE, None);
     let ((), response) =
         tokio::join!(serve, dialer.request_idempotent(&url, Request::new(Bytes::new()), timeout));
-    assert_eq!(response.unwrap().body().len(), piece.len() + 1);
+    assert_eq!(response.unwrap().body().len(), payload.len() + 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,11 +72,11 @@ async fn messages_to_a_peer_without_streams_share_connections() {
             });
         }
     });
-    let mut most = 0;
+    let mut max = 0;
     for _ in 0..20 {
         one.transport.send([vote.clone()]);
-        most = most.max(tokio::time::timeout(PATIENCE, posts.recv()).await.unwrap().unwrap());
+        max = max.max(tokio::time::timeout(PATIENCE, posts.recv()).await.unwrap().unwrap());
     }
-    assert!(most > 1, "each message had a connection of its own");
+    assert!(max > 1, "each message had a connection of its own");
     serving.abort();
 }

@@ -42,7 +42,8 @@ pub(super) fn counters(
 }
 
 fn buckets(name: &str, help: &str, first: f64, count: usize) -> HistogramOpts {
-    let buckets = exponential_buckets(first, 2.0, count).expect("positive start and count");
+    let buckets =
+        exponential_buckets(first, 2.0, count).expect("the first bound and the count are positive");
     HistogramOpts::new(name, help).buckets(buckets)
 }
 

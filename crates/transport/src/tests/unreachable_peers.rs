@@ -37,13 +37,13 @@ async fn working_peer(member: &Member) -> (TcpListener, Vec<TcpStream>) {
 async fn a_dead_peer_behind_a_proxy_gets_no_burst_of_dials() {
     let member = Member::start_with(1, |config| config.read_timeout = PATIENCE).await;
     let (proxy, streams) = working_peer(&member).await;
-    let died = Instant::now();
+    let stopped_at = Instant::now();
     drop(streams);
     let mut append_dials = 0;
     for _ in 0..6 {
         append_dials += u32::from(accept_stream(&proxy).await.1);
     }
-    assert!(died.elapsed() >= 2 * RETRY_INTERVAL, "six dials in {:?}", died.elapsed());
+    assert!(stopped_at.elapsed() >= 2 * RETRY_INTERVAL, "six dials in {:?}", stopped_at.elapsed());
     assert_eq!(append_dials, 0, "dials for the stream of appends");
 }
 
@@ -51,7 +51,9 @@ async fn a_dead_peer_behind_a_proxy_gets_no_burst_of_dials() {
 async fn a_peer_that_closes_its_streams_and_its_port_is_reported_as_down() {
     let member = Member::start(1).await;
     drop(working_peer(&member).await);
-    timeout(PATIENCE, member.raft.down.notified()).await.expect("a report");
+    timeout(PATIENCE, member.raft.down.notified())
+        .await
+        .expect("the peer is reported as down in time");
 }
 
 #[tokio::test]
