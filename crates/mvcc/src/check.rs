@@ -140,12 +140,12 @@ fn check_duplicate_keys(ops: &[RequestOp]) -> Result<WriteSet<'_>, Error> {
     }
     for op in ops {
         if let Some(Request::RequestTxn(nested)) = &op.request {
-            let then = check_duplicate_keys(&nested.success)?;
-            let otherwise = check_duplicate_keys(&nested.failure)?;
+            let success = check_duplicate_keys(&nested.success)?;
+            let failure = check_duplicate_keys(&nested.failure)?;
             // A key that both branches put counts once, because only one branch runs.
-            let puts: BTreeSet<&[u8]> = then.puts.union(&otherwise.puts).copied().collect();
+            let puts: BTreeSet<&[u8]> = success.puts.union(&failure.puts).copied().collect();
             puts.into_iter().try_for_each(|key| written.put(key))?;
-            for (from, until) in then.deletes.iter().chain(otherwise.deletes.iter()) {
+            for (from, until) in success.deletes.iter().chain(failure.deletes.iter()) {
                 written.deletes.insert(from, until);
             }
         }
@@ -192,9 +192,9 @@ fn check_ignore_after_delete<'a>(
                 return Err(Error::KeyNotFound);
             }
             Some(Request::RequestTxn(nested)) => {
-                let then = check_ignore_after_delete(&nested.success, deleted)?;
-                let otherwise = check_ignore_after_delete(&nested.failure, deleted)?;
-                deleted = lower(then, otherwise);
+                let success = check_ignore_after_delete(&nested.success, deleted)?;
+                let failure = check_ignore_after_delete(&nested.failure, deleted)?;
+                deleted = lower(success, failure);
             }
             _ => {}
         }

@@ -2,9 +2,7 @@
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
-use std::panic::resume_unwind;
 use std::slice::Chunks;
-use std::thread::Builder;
 
 use etched_proto::etcdserverpb::Compare;
 use etched_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -14,6 +12,7 @@ use crate::error::Error;
 use crate::index::{Entry, KeyRange};
 use crate::kv::Kv;
 use crate::limit;
+use crate::parallel::map_pair;
 use crate::record::Revision;
 use crate::shared::{Core, Snapshot};
 
@@ -85,13 +84,8 @@ fn evaluate_records(
     if threads == Threads::One || bytes < TWO_THREADS_BYTES_MIN || revisions.len() <= BATCH {
         return read();
     }
-    std::thread::scope(|scope| {
-        let second = Builder::new().name("compare".to_owned()).spawn_scoped(scope, read);
-        let own = read();
-        // If the second thread could not be spawned, the current thread has already read all batches.
-        let Ok(second) = second else { return own };
-        Ok(second.join().unwrap_or_else(|panic| resume_unwind(panic))? & own?)
-    })
+    let [first, second] = map_pair(&*core.records, [(); 2], |()| read());
+    Ok(first? & second?)
 }
 
 /// Evaluates batches until none is left. Discards the remaining batches if the compare is false or a read fails.

@@ -59,21 +59,21 @@ impl HashJob {
             return Ok(None);
         }
         let tree = self.core.shared.read().tree.clone();
-        let kept =
+        let retained =
             RetainedRevisions::new(&tree, self.revision, self.compact_revision, Keep::Tombstone);
         drop(tree);
         let known = std::mem::take(&mut *self.core.sections.lock());
         let hashed = self.core.hash_sections(
             self.revision,
             self.compact_revision,
-            &kept,
+            &retained,
             &known,
             should_continue,
         )?;
         let Some(sections) = hashed else { return Ok(None) };
         let hash = combine_sections(&sections, self.revision, self.compact_revision);
         *self.core.sections.lock() = sections;
-        self.core.hashes.lock().insert(hash, kept.live);
+        self.core.hashes.lock().insert(hash, retained.live);
         Ok(Some(hash))
     }
 }
@@ -148,9 +148,9 @@ impl Core {
             (shared.tree.clone(), current, compact_revision, self.pins.pin(compact_revision))
         };
         let revision = if revision == 0 { current } else { revision };
-        let kept = RetainedRevisions::new(&tree, revision, compact_revision, Keep::Live);
+        let retained = RetainedRevisions::new(&tree, revision, compact_revision, Keep::Live);
         drop(tree);
-        let hash = self.hash(revision, compact_revision, &kept, should_continue)?;
+        let hash = self.hash(revision, compact_revision, &retained, should_continue)?;
         Ok(hash.map(|hash| (hash, current)))
     }
 
@@ -168,10 +168,10 @@ impl Core {
                 self.pins.pin(shared.compact_revision),
             )
         };
-        let kept = RetainedRevisions::new(&tree, current, compact_revision, Keep::Live);
+        let retained = RetainedRevisions::new(&tree, current, compact_revision, Keep::Live);
         drop(tree);
-        let hash = self.hash(current, compact_revision, &kept, should_continue)?;
-        Ok(hash.map(|hash| CurrentHash { hash, has_live_keys: kept.live }))
+        let hash = self.hash(current, compact_revision, &retained, should_continue)?;
+        Ok(hash.map(|hash| CurrentHash { hash, has_live_keys: retained.live }))
     }
 
     /// Computes the hash by reading every record, which also detects corrupt records.

@@ -40,7 +40,8 @@ impl Intervals {
         if !self.contains(key) {
             return;
         }
-        let (start, end) = self.0.range(..=key.to_vec()).next_back().expect("it contains the key");
+        let (start, end) =
+            self.0.range(..=key.to_vec()).next_back().expect("an interval contains the key");
         let start = start.clone();
         let end = end.clone();
         self.0.remove(&start);

@@ -98,25 +98,25 @@ impl<'r> RawRecord<'r> {
     /// them without reading the record, for example to compute the length of a response.
     pub(crate) fn validate(self, revision: Revision) -> Result<Kv<'r>, RecordsError> {
         let Revision { main, sub } = revision;
-        let wrong = |what: &str| Err(RecordsError(format!("record {main}/{sub} {what}")));
+        let invalid_record = |what: &str| Err(RecordsError(format!("record {main}/{sub} {what}")));
         if !revision.is_possible() {
-            return wrong("has a revision that is out of range");
+            return invalid_record("has a revision that is out of range");
         }
         let kv = Kv::from_record(revision, self.bytes)?;
         if self.tombstone || self.bytes.is_empty() {
             return Ok(kv);
         }
         if kv.version <= 0 {
-            return wrong("is a put without a version");
+            return invalid_record("is a put without a version");
         }
         if kv.mod_revision != main {
-            return wrong(&format!("says it is of revision {}", kv.mod_revision));
+            return invalid_record(&format!("says it is of revision {}", kv.mod_revision));
         }
         // The version counts changes, so it is subject to the same upper limit as revisions.
         if !(1..=main).contains(&kv.create_revision) || kv.version > Revision::MAIN_MAX {
             let created = kv.create_revision;
             let version = kv.version;
-            return wrong(&format!(
+            return invalid_record(&format!(
                 "says its key began at revision {created} and has version {version}"
             ));
         }
@@ -141,7 +141,7 @@ pub(crate) fn tail_len_from_record(record_len: usize, kv: &Kv<'_>) -> u32 {
 
 fn pack_tail(len: usize, lease: i64) -> u32 {
     let len = u32::try_from(len).ok().filter(|len| *len < LEASED);
-    len.expect("a record is far below 2 GiB") + if lease == 0 { 0 } else { LEASED }
+    len.expect("a record is smaller than 2 GiB") + if lease == 0 { 0 } else { LEASED }
 }
 
 /// The record of a deletion: only the key.

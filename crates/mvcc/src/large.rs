@@ -249,7 +249,7 @@ impl LargeRange {
         let mut block = BytesMut::new();
         let (keys, next) = self.visit(tree, bytes_max, |key, entry, _| {
             let lease = if entry.has_lease() { leases.next() } else { Some(0) };
-            let lease = lease.expect("a lease for each key that has one");
+            let lease = lease.expect("a lease was read for every leased key");
             let kv = Kv { lease, ..range::key_only(key, entry) };
             let len = kv.encoded_len();
             if block.len() + field_len(len) > block.capacity() {
@@ -285,7 +285,7 @@ pub(crate) fn copy_records(
 impl RecordSlot {
     /// Creates the slot for a record of `len` bytes whose field starts at offset `at`.
     pub(crate) fn new(Revision { main, sub }: Revision, at: usize, len: usize) -> Self {
-        let at = u32::try_from(at).expect("a window is far below 4 GiB");
+        let at = u32::try_from(at).expect("a window is smaller than 4 GiB");
         Self { main, sub: sub as u32, at, len: len as u32 }
     }
 
@@ -334,8 +334,8 @@ fn empty_blocks(bytes: usize) -> Vec<BytesMut> {
 }
 
 /// Whether a reader would scan many unneeded records for each one that it needs.
-fn is_scattered(slots: &[RecordSlot], near: i64) -> bool {
-    let gap = |pair: &[RecordSlot]| (pair[1].main - pair[0].main).min(near);
+fn is_scattered(slots: &[RecordSlot], gap_max: i64) -> bool {
+    let gap = |pair: &[RecordSlot]| (pair[1].main - pair[0].main).min(gap_max);
     slots.windows(2).map(gap).sum::<i64>() > WASTE_MAX * slots.len() as i64
 }
 

@@ -9,7 +9,7 @@
 //! writer never wait for each other's disk access. A record is encoded once and then passed around as bytes. Requests
 //! are etcd's protobuf messages, and [`check`] rejects invalid requests before they are proposed.
 //!
-//! This crate does not use gRPC, raft, tokio or a clock.
+//! This crate does not use gRPC, raft, tokio or a clock, and it starts no threads.
 
 pub mod check;
 mod compact;
@@ -25,6 +25,7 @@ mod kv;
 mod large;
 mod leases;
 mod memory;
+mod parallel;
 mod pins;
 mod range;
 mod reader;
@@ -54,6 +55,6 @@ pub use store::{Attachment, Changes, CompactState, IndexLoader, ResponseMode, St
 pub use stream::{Chunk, FIRST_CHUNK_KEYS, RangeStream};
 
 /// Selects a lower limit in tests, so that small stores exercise the code paths for large ones.
-const fn limit(usual: usize, in_tests: usize) -> usize {
-    if cfg!(test) { in_tests } else { usual }
+const fn limit(production: usize, in_tests: usize) -> usize {
+    if cfg!(test) { in_tests } else { production }
 }

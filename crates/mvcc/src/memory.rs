@@ -68,11 +68,11 @@ impl MemoryTable {
         self.chunks.range(after.saturating_sub(1)..).cloned().collect()
     }
 
-    /// Removes and returns the records up to and including `upto`.
-    pub(crate) fn take_until(&mut self, upto: Revision) -> FlushedRecords {
+    /// Removes and returns the records up to and including `last`.
+    pub(crate) fn take_until(&mut self, last: Revision) -> FlushedRecords {
         let mut taken = Vec::new();
         while let Some(chunk) = self.chunks.front_mut() {
-            let flushed = chunk.partition_point(|(revision, _)| *revision <= upto);
+            let flushed = chunk.partition_point(|(revision, _)| *revision <= last);
             self.bytes -= chunk[..flushed].iter().map(|(_, record)| cost(record)).sum::<usize>();
             if flushed < chunk.len() {
                 if flushed > 0 {

@@ -34,7 +34,7 @@ impl Pins {
 impl Drop for RevisionPin {
     fn drop(&mut self) {
         let mut pins = self.pins.0.lock();
-        let count = pins.get_mut(&self.revision).expect("a pin is counted while it lives");
+        let count = pins.get_mut(&self.revision).expect("a pin is counted until it is dropped");
         *count -= 1;
         if *count == 0 {
             pins.remove(&self.revision);

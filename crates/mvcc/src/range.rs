@@ -89,11 +89,16 @@ fn fetch_limit(request: &RangeRequest) -> Option<usize> {
     (!all).then(|| limit.saturating_add(1))
 }
 
-/// Selects keys from the index at `revision`. If `total` is set, counts the whole range. Otherwise records the length
-/// of each record.
-pub(crate) fn select(tree: &Tree, request: &RangeRequest, revision: i64, total: bool) -> Selection {
+/// Selects keys from the index at `revision`. If `count_all` is set, counts the whole range. Otherwise records the
+/// length of each record.
+pub(crate) fn select(
+    tree: &Tree,
+    request: &RangeRequest,
+    revision: i64,
+    count_all: bool,
+) -> Selection {
     let keys = keys(request);
-    let lens = (!total).then(Vec::new);
+    let lens = (!count_all).then(Vec::new);
     let mut selection = Selection { lens, ..Selection::default() };
     if request.count_only {
         selection.count = tree.count(keys, revision);
@@ -107,7 +112,7 @@ pub(crate) fn select(tree: &Tree, request: &RangeRequest, revision: i64, total: 
         }
         if selection.count < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    if total && selection.count == limit {
+    if count_all && selection.count == limit {
         selection.count = tree.count(keys, revision);
     }
     debug_assert!(selection.len() <= selection.count, "the count covers the selected keys");
@@ -115,11 +120,11 @@ pub(crate) fn select(tree: &Tree, request: &RangeRequest, revision: i64, total: 
 }
 
 pub(crate) fn matches_filters(request: &RangeRequest, entry: Entry) -> bool {
-    let inside = |revision: i64, min: i64, max: i64| {
+    let is_in_bounds = |revision: i64, min: i64, max: i64| {
         (max == 0 || revision <= max) && (min == 0 || revision >= min)
     };
-    inside(entry.main(), request.min_mod_revision, request.max_mod_revision)
-        && inside(entry.created(), request.min_create_revision, request.max_create_revision)
+    is_in_bounds(entry.main(), request.min_mod_revision, request.max_mod_revision)
+        && is_in_bounds(entry.created(), request.min_create_revision, request.max_create_revision)
 }
 
 /// The size of a response, before any of its records is read.
@@ -144,17 +149,17 @@ pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> Ran
     let by_value = request.sort_target == SortTarget::Value as i32;
     let result_limit = if by_value { usize::MAX } else { result_limit(request) };
     let mut measure = RangeSize::default();
-    let mut passing = 0;
+    let mut matched = 0;
     let mut all = 0;
     let mut largest = 0;
     tree.visit(keys(request), revision, |key, entry| {
         measure.count += 1;
         if matches_filters(request, entry) {
             let len = field_len(read_len(request, key, entry));
-            passing += 1;
+            matched += 1;
             all += len;
             largest = largest.max(len);
-            if passing <= result_limit {
+            if matched <= result_limit {
                 measure.bytes += len;
                 measure.has_leases |= entry.has_lease();
             }
@@ -166,8 +171,8 @@ pub(crate) fn measure(tree: &Tree, request: &RangeRequest, revision: i64) -> Ran
         measure.bytes = all.min(largest.saturating_mul(result_limit));
     }
     measure.is_count_partial = measure.count == limit;
-    measure.keys = passing.min(result_limit);
-    measure.more = passing > result_limit;
+    measure.keys = matched.min(result_limit);
+    measure.more = matched > result_limit;
     measure
 }
 
@@ -325,7 +330,7 @@ impl Selection {
             if !self.entries[at].has_lease() {
                 return encoded.slice(span);
             }
-            let lease = lease_field(leases.next().expect("a lease for each key that has one"));
+            let lease = lease_field(leases.next().expect("a lease was read for every leased key"));
             let mut kv = BytesMut::with_capacity(span.len() + lease.encoded_len());
             kv.extend_from_slice(&encoded[span]);
             lease.encode_into(&mut kv);

@@ -215,7 +215,7 @@ impl Reader {
     /// [`Error::Compacted`], [`Error::FutureRevision`], [`Error::Records`].
     pub fn hash_kv(&self, revision: i64) -> Result<(KvHash, i64), Error> {
         let hash = self.hash_kv_while(revision, &|| true)?;
-        Ok(hash.expect("nothing cuts it short"))
+        Ok(hash.expect("the hash is never cancelled"))
     }
 
     /// The stored hash of the compaction at `revision`, and the current revision. Reads no record.

@@ -159,6 +159,14 @@ pub trait Records: Send + Sync {
         let end = Revision { main: i64::MAX, sub: i64::MAX };
         self.scan(Revision::default(), end, &mut parts[0])
     }
+
+    /// Calls `work` on this thread and, if possible, on a second thread at the same time. Returns when all calls have
+    /// returned. `work` takes its tasks from a shared queue, so the result is the same with one call or two.
+    ///
+    /// The store starts no threads itself. It uses this method to build its index and to evaluate large compares.
+    fn run_in_parallel(&self, work: &(dyn Fn() + Sync)) {
+        work();
+    }
 }
 
 /// The error of an implementation of [`Records`]. The text is one line for the operator.

@@ -41,7 +41,7 @@ impl Sections {
         if self.0.last().is_none_or(|section| section.bytes >= SECTION_BYTES) {
             self.0.push(Section { last: revision, records: 0, bytes: 0, crc: 0 });
         }
-        let section = self.0.last_mut().expect("one was pushed");
+        let section = self.0.last_mut().expect("a section was just added if there was none");
         section.last = revision;
         section.records += 1;
         for piece in pieces {

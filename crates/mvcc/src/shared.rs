@@ -244,7 +244,7 @@ impl Core {
         // Storage holds every record older than the first one in memory. Storage is read after the memory table was
         // captured, so a concurrent flush cannot hide a record.
         let stored_until = first.map_or(until, |first| first.min(until));
-        let mut broke = false;
+        let mut is_stopped = false;
         let mut last = None;
         if from < stored_until {
             self.records.scan(from, stored_until, &mut |revision, record| {
@@ -255,13 +255,13 @@ impl Core {
                 debug_assert!(last < Some(revision), "storage gave {revision:?} after {last:?}");
                 last = Some(revision);
                 let flow = visit(revision, record, None);
-                broke = flow.is_break();
+                is_stopped = flow.is_break();
                 flow
             })?;
         }
         let recent = chunks.iter().flat_map(|chunk| chunk.iter());
         let recent = recent.filter(|(revision, _)| (from..until).contains(revision));
-        for (revision, record) in recent.take_while(|_| !broke) {
+        for (revision, record) in recent.take_while(|_| !is_stopped) {
             if visit(*revision, record.raw(), Some(record)).is_break() {
                 break;
             }
@@ -271,7 +271,10 @@ impl Core {
 }
 
 fn unwrap_all(found: Vec<Option<Record>>) -> Vec<Record> {
-    found.into_iter().map(|record| record.expect("storage filled the gaps")).collect()
+    found
+        .into_iter()
+        .map(|record| record.expect("records that are not in memory were read from storage"))
+        .collect()
 }
 
 /// Panics because an indexed record is in neither memory nor storage. Continuing would omit written data from

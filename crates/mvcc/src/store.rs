@@ -111,7 +111,7 @@ impl Store {
         saved: &dyn SavedIndex,
     ) -> Result<Option<(Self, Vec<Attachment>)>, Error> {
         let parts = scan(|parts| saved.scan_newer(parts))?;
-        let built = Builder::finish_saved(parts.map(|part| part.builder), saved)?;
+        let built = Builder::finish_saved(parts.map(|part| part.builder), &*records, saved)?;
         (built.changes == saved.records())
             .then(|| Self::from_index(records, compact, built))
             .transpose()
@@ -126,11 +126,8 @@ impl Store {
         compact: CompactState,
         parts: impl IntoIterator<Item = IndexLoader>,
     ) -> Result<(Self, Vec<Attachment>), Error> {
-        Self::from_index(
-            records,
-            compact,
-            Builder::finish(parts.into_iter().map(|part| part.builder)),
-        )
+        let built = Builder::finish(parts.into_iter().map(|part| part.builder), &*records);
+        Self::from_index(records, compact, built)
     }
 
     fn from_index(
@@ -139,11 +136,11 @@ impl Store {
         BuiltIndex { tree, leases, last, .. }: BuiltIndex,
     ) -> Result<(Self, Vec<Attachment>), Error> {
         if compact.compact_revision() > Revision::MAIN_MAX {
-            let what = format!(
+            let message = format!(
                 "revision {}, to which it is compacted, is too high",
                 compact.compact_revision()
             );
-            return Err(RecordsError(what).into());
+            return Err(RecordsError(message).into());
         }
         let compact_revision = compact.compact_revision();
         let current = compact_revision.max(last).max(1);
@@ -185,7 +182,7 @@ impl Store {
         leases: &mut dyn Leases,
         mode: ResponseMode,
     ) -> Result<RawPutResponse, Error> {
-        let kept = if txn::needs_previous_record(request) {
+        let previous = if txn::needs_previous_record(request) {
             let snapshot = self.core.snapshot();
             txn::check_put(&snapshot.tree, request, leases)?;
             write::prefetch(&self.core, &snapshot.tree, std::iter::once(request))?
@@ -193,7 +190,7 @@ impl Store {
             txn::check_lease(request, leases)?;
             PreviousRecords::default()
         };
-        let before = self.write(leases, kept, 0, |write| write.put(request));
+        let before = self.write(leases, previous, 0, |write| write.put(request));
         let prev = before.filter(|_| request.prev_kv && mode == ResponseMode::Full);
         let prev: Vec<Revision> = prev.iter().map(|entry| entry.revision()).collect();
         let prev_kv = self.core.fetch(&prev)?.pop().map(|record| record.bytes);
@@ -216,8 +213,8 @@ impl Store {
             self.write(leases, PreviousRecords::default(), delete_count, |write| {
                 write.delete(keys)
             });
-        let wanted = request.prev_kv && mode == ResponseMode::Full;
-        let prev = if wanted { &deleted_entries[..] } else { &[] };
+        let wants_response = request.prev_kv && mode == ResponseMode::Full;
+        let prev = if wants_response { &deleted_entries[..] } else { &[] };
         let prev: Vec<Revision> = prev.iter().map(|entry| entry.revision()).collect();
         let prev_kvs = self.core.fetch(&prev)?.into_iter().map(|record| record.bytes).collect();
         Ok(RawDeleteRangeResponse { header: None, deleted: deleted_entries.len() as i64, prev_kvs })
@@ -239,11 +236,13 @@ impl Store {
         let snapshot = self.core.snapshot();
         let branch = Branch::choose(&self.core, &snapshot, request, Threads::Two)?;
         branch.check(&snapshot, leases)?;
-        let mut keeping = Vec::new();
+        let mut needing_previous = Vec::new();
         let mut deletes = 0;
         branch.try_for_each(&mut |op| {
             match op {
-                Op::Put(request) if txn::needs_previous_record(request) => keeping.push(*request),
+                Op::Put(request) if txn::needs_previous_record(request) => {
+                    needing_previous.push(*request)
+                }
                 Op::Delete(request) => {
                     let keys = KeyRange::new(&request.key, &request.range_end);
                     deletes += snapshot.tree.count(keys, snapshot.current);
@@ -252,10 +251,11 @@ impl Store {
             }
             Ok(())
         })?;
-        let kept = write::prefetch(&self.core, &snapshot.tree, keeping.into_iter())?;
+        let previous = write::prefetch(&self.core, &snapshot.tree, needing_previous.into_iter())?;
         drop(snapshot);
-        let wanted = mode == ResponseMode::Full;
-        let parts = self.write(leases, kept, deletes, |write| write.run_branch(&branch, wanted));
+        let wants_response = mode == ResponseMode::Full;
+        let parts = self
+            .write(leases, previous, deletes, |write| write.run_branch(&branch, wants_response));
         let responses = txn::build_responses(&self.core, parts)?;
         Ok(RawTxnResponse { header: None, succeeded: branch.succeeded, responses })
     }
@@ -321,15 +321,15 @@ impl Store {
         events
     }
 
-    /// Evicts the records up to and including `upto` from the memory table. Call this once they are in storage.
+    /// Evicts the records up to and including `last_flushed` from the memory table. Call this once they are in storage.
     /// Dropping the result frees them.
     ///
     /// # Panics
     /// If [`Store::take_changes`] has not yet returned those records.
-    pub fn evict_flushed(&mut self, upto: Revision) -> FlushedRecords {
-        assert!(upto < self.changes_cursor, "only what was taken can have been flushed");
+    pub fn evict_flushed(&mut self, last_flushed: Revision) -> FlushedRecords {
+        assert!(last_flushed < self.changes_cursor, "only what was taken can have been flushed");
         let memory = &mut self.core.shared.write().memory;
-        let flushed = memory.take_until(upto);
+        let flushed = memory.take_until(last_flushed);
         self.core.memory_bytes.store(memory.bytes(), Ordering::Release);
         flushed
     }
@@ -362,44 +362,38 @@ impl Store {
     fn write<T>(
         &mut self,
         leases: &mut dyn Leases,
-        kept: PreviousRecords,
+        previous: PreviousRecords,
         deletes: usize,
         run: impl FnOnce(&mut WriteTxn<'_>) -> T,
     ) -> T {
         let copy = (deletes > DELETE_MAX).then(|| self.core.shared.read().tree.clone());
         if let Some(mut tree) = copy {
-            let begin = self.current_revision();
-            let mut write = WriteTxn {
-                tree: &mut tree,
-                leases,
-                previous: kept,
-                base_revision: begin,
-                changes: Vec::new(),
-            };
+            let base_revision = self.current_revision();
+            let mut write =
+                WriteTxn { tree: &mut tree, leases, previous, base_revision, changes: Vec::new() };
             let result = run(&mut write);
-            let made = write.changes;
+            let new_records = write.changes;
             let shared = &mut *self.core.shared.write();
-            assert_eq!(shared.current, begin, "the store has only one writer");
+            assert_eq!(shared.current, base_revision, "the store has only one writer");
             shared.tree = tree;
-            self.core.publish(shared, made);
+            self.core.publish(shared, new_records);
             return result;
         }
         let shared = &mut *self.core.shared.write();
         let tree = &mut shared.tree;
-        let begin = shared.current;
-        let mut write =
-            WriteTxn { tree, leases, previous: kept, base_revision: begin, changes: Vec::new() };
+        let base_revision = shared.current;
+        let mut write = WriteTxn { tree, leases, previous, base_revision, changes: Vec::new() };
         let result = run(&mut write);
-        let made = write.changes;
-        self.core.publish(shared, made);
+        let new_records = write.changes;
+        self.core.publish(shared, new_records);
         result
     }
 }
 
 impl Core {
-    fn publish(&self, shared: &mut Shared, made: Vec<(Revision, Record)>) {
-        shared.current += i64::from(!made.is_empty());
-        for (sub, (revision, record)) in (0..).zip(made) {
+    fn publish(&self, shared: &mut Shared, new_records: Vec<(Revision, Record)>) {
+        shared.current += i64::from(!new_records.is_empty());
+        for (sub, (revision, record)) in (0..).zip(new_records) {
             assert_eq!(revision, Revision { main: shared.current, sub }, "revisions have no gaps");
             shared.memory.push(revision, record);
         }

@@ -156,8 +156,8 @@ impl RangeStream {
         let mut keys = 0;
         let mut bytes = 0;
         let mut fits = |&&len: &&u32| {
-            let is_enough = bytes > 2 * self.target_bytes && keys % BATCH == 0;
-            let fits = keys == 0 || !is_enough && bytes <= CHUNK_BYTES_MAX;
+            let is_full = bytes > 2 * self.target_bytes && keys % BATCH == 0;
+            let fits = keys == 0 || !is_full && bytes <= CHUNK_BYTES_MAX;
             keys += 1;
             bytes += field_len(len as usize);
             fits

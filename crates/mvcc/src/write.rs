@@ -98,7 +98,7 @@ impl<'a> WriteTxn<'a> {
                     let parts = self.run_branch(branch, wants_response);
                     OpResult::Txn { succeeded: branch.succeeded, parts }
                 }
-                Op::Empty => unreachable!("refused before the branch runs"),
+                Op::Empty => unreachable!("empty operations are rejected before the branch runs"),
             };
             if wants_response {
                 parts.push(part);
@@ -120,9 +120,9 @@ impl<'a> WriteTxn<'a> {
 
     /// Puts a key. Returns its previous change, if the key existed.
     pub(crate) fn put(&mut self, request: &PutRequest) -> Option<Entry> {
-        let kept = self.previous_record(request);
-        let value = if request.ignore_value { &kept.value } else { &request.value };
-        let lease = if request.ignore_lease { kept.lease } else { request.lease };
+        let previous = self.previous_record(request);
+        let value = if request.ignore_value { &previous.value } else { &request.value };
+        let lease = if request.ignore_lease { previous.lease } else { request.lease };
         let revision = self.next_revision();
         let tail = tail_len(value, lease);
         let before = self.tree.write(&request.key, revision, Some(tail)).filter(|e| e.is_live());
@@ -148,13 +148,17 @@ impl<'a> WriteTxn<'a> {
         if !crate::txn::needs_previous_record(request) {
             return PreviousRecord::default();
         }
-        let entry = self.tree.at(&request.key, LATEST).expect("a put that keeps has been checked");
+        let entry = self
+            .tree
+            .at(&request.key, LATEST)
+            .expect("ignore_value and ignore_lease require an existing key");
         let revision = entry.revision();
         if revision.main > self.base_revision {
             let (_, record) = &self.changes[revision.sub as usize];
-            return PreviousRecord::from_record(revision, record).expect("a record made just now");
+            return PreviousRecord::from_record(revision, record)
+                .expect("a record of this transaction decodes");
         }
-        self.previous.get(&revision).expect("fetched before the write").clone()
+        self.previous.get(&revision).expect("the previous record was prefetched").clone()
     }
 
     /// Attaches a key to its new lease after a put. A key that did not exist before has no old lease.

@@ -11,8 +11,8 @@ use etched_proto::raftpb::ConfState;
 use prost::Message;
 use redb::{Key, TypeName, Value};
 
+use crate::compression;
 use crate::index_state::IndexState;
-use crate::packed;
 use crate::types::{Applied, Counts, Table};
 
 /// Bytes of a revision key: main and sub, both big endian.
@@ -52,7 +52,9 @@ impl Value for RevisionKey {
         Self: 'a,
     {
         let (main, sub) = data.split_at(8);
-        let number = |bytes: &[u8]| i64::from_be_bytes(bytes.try_into().expect("8 of 16 bytes"));
+        let number = |bytes: &[u8]| {
+            i64::from_be_bytes(bytes.try_into().expect("each half of a revision key has 8 bytes"))
+        };
         Revision { main: number(main), sub: number(sub) }
     }
 
@@ -97,7 +99,7 @@ pub(crate) fn append_record(out: &mut Vec<u8>, revision: Revision, record: RawRe
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
     out.push(if record.tombstone { FLAG_TOMBSTONE } else { 0 });
-    if packed::compress(out, record.bytes) {
+    if compression::compress(out, record.bytes) {
         out[start + 4] |= FLAG_COMPRESSED;
     } else {
         out.extend_from_slice(record.bytes);
@@ -125,8 +127,8 @@ pub(crate) fn decode_split_row(revision: Revision, row: &[u8]) -> Option<(u16, &
     let (&[crc @ .., FLAG_SPLIT, low, high], rest) = row.split_first_chunk::<SPLIT_HEAD>()? else {
         return None;
     };
-    let is_whole = u32::from_le_bytes(crc) == record_crc(revision, &row[4..]);
-    is_whole.then_some((u16::from_le_bytes([low, high]), rest))
+    let is_intact = u32::from_le_bytes(crc) == record_crc(revision, &row[4..]);
+    is_intact.then_some((u16::from_le_bytes([low, high]), rest))
 }
 
 /// The damage that was found in a stored record or row.
@@ -167,7 +169,8 @@ pub(crate) fn decode_record<'a>(
     if flags & FLAG_COMPRESSED == 0 {
         return Ok(RawRecord { tombstone, bytes });
     }
-    let bytes = packed::decompress(bytes, buffer).ok_or(DecodeError::DamagedBlock(revision))?;
+    let bytes =
+        compression::decompress(bytes, buffer).ok_or(DecodeError::DamagedBlock(revision))?;
     Ok(RawRecord { tombstone, bytes })
 }
 

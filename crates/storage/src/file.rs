@@ -179,7 +179,7 @@ impl OpenFile {
     }
 
     pub(crate) fn db(&self) -> &Database {
-        self.db.as_ref().expect("the database is there until the drop")
+        self.db.as_ref().expect("the database is open until the file is dropped")
     }
 
     /// Runs `fill` in one write transaction. Call inside [`ErrorGuard::run`].
@@ -197,7 +197,10 @@ impl OpenFile {
         fill: impl FnOnce(&WriteTransaction) -> std::result::Result<T, redb::Error>,
     ) -> Result<T> {
         let guard = &self.guard;
-        assert!(!self.writes_stopped.load(Ordering::Acquire), "a replaced file gets no commit");
+        assert!(
+            !self.writes_stopped.load(Ordering::Acquire),
+            "nothing is committed to a replaced file"
+        );
         // A checkpoint syncs anyway.
         if let (Some(syncs), Durability::Buffered) = (&self.early_syncs, durability) {
             self.pages
@@ -205,8 +208,8 @@ impl OpenFile {
                 .map_err(|error| guard.io("write", error))?;
         }
         hit(Failpoint::BeforeStartDbTxn);
-        let begun = self.db().begin_write();
-        let mut write_txn = begun.map_err(|error| guard.redb("begin a write", error))?;
+        let transaction = self.db().begin_write();
+        let mut write_txn = transaction.map_err(|error| guard.redb("begin a write", error))?;
         hit(Failpoint::AfterStartDbTxn);
         let durable = match durability {
             Durability::Buffered => redb::Durability::None,
@@ -231,7 +234,7 @@ impl OpenFile {
 
     /// Called when a new file has become the main file.
     pub(crate) fn on_installed(&self, options: &Options) {
-        let file = self.pages.medium().expect("redb has the file until the drop");
+        let file = self.pages.medium().expect("redb keeps the backend until the file is dropped");
         assert!(!file.has_backlog(), "a file gets its name only when it is complete");
         if options.survives_full_disk {
             file.enable_backlog();
@@ -255,8 +258,8 @@ impl OpenFile {
         let guard = &self.guard;
         let failed = |error: redb::Error| guard.redb("read", error);
         let read_txn = self.db().begin_read().map_err(|error| failed(error.into()))?;
-        let own = match read_txn.open_table(INTERNAL) {
-            Ok(own) => own,
+        let internal = match read_txn.open_table(INTERNAL) {
+            Ok(internal) => internal,
             Err(TableError::TableDoesNotExist(_)) => {
                 let what = "a redb file of another program".to_owned();
                 return Err(Error::Foreign { file: guard.file(), what });
@@ -264,7 +267,7 @@ impl OpenFile {
             Err(error) => return Err(failed(error.into())),
         };
         let optional = |key: &'static [u8]| -> Result<Option<Vec<u8>>> {
-            let Some(stored) = own.get(key).map_err(|error| failed(error.into()))? else {
+            let Some(stored) = internal.get(key).map_err(|error| failed(error.into()))? else {
                 return Ok(None);
             };
             let value = codec::decode_row(INTERNAL_TABLE, key, stored.value());
@@ -367,11 +370,11 @@ pub(crate) fn put_state(
     state: &FileState,
 ) -> std::result::Result<(), redb::Error> {
     let value = codec::encode_row(INTERNAL_TABLE, STATE_KEY, &state.encode());
-    let mut own = write_txn.open_table(INTERNAL)?;
-    own.insert(STATE_KEY, value.as_slice())?;
+    let mut internal = write_txn.open_table(INTERNAL)?;
+    internal.insert(STATE_KEY, value.as_slice())?;
     if state.index != IndexState::default() {
         let value = codec::encode_row(INTERNAL_TABLE, INDEX_KEY, &state.index.encode());
-        own.insert(INDEX_KEY, value.as_slice())?;
+        internal.insert(INDEX_KEY, value.as_slice())?;
     }
     Ok(())
 }
@@ -387,6 +390,7 @@ pub(crate) fn append_records<'a>(
     let mut table = write_txn.open_table(RECORDS)?;
     let mut end = table.upper_bound_mut(Unbounded::<Revision>)?;
     let mut append = |revision, row: &[u8]| {
+        debug_assert!(row.len() <= parts::ROW_BYTES_MAX, "every new row fits into one page");
         state.counts.records += 1;
         state.record_bytes += (codec::REVISION_BYTES + row.len()) as u64;
         end.insert_before(revision, row)

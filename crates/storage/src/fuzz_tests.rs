@@ -42,10 +42,13 @@ fn record(at: Revision, stored: &[u8]) -> u64 {
         Ok(RawRecord { tombstone, bytes }) => {
             // A record has several valid stored forms: another version of etched may compress a record that this
             // version does not.
-            let mut again = Vec::new();
+            let mut reencoded = Vec::new();
             let mut space = Vec::new();
-            encode_record(&mut again, at, tombstone, bytes);
-            assert_eq!(decode_record(at, &again, &mut space), Ok(RawRecord { tombstone, bytes }));
+            encode_record(&mut reencoded, at, tombstone, bytes);
+            assert_eq!(
+                decode_record(at, &reencoded, &mut space),
+                Ok(RawRecord { tombstone, bytes })
+            );
             shape(&[2, usize::from(tombstone), bytes.len()])
         }
         Err(what) => outcome(&what.to_string()),

@@ -22,7 +22,7 @@ thread_local! {
 ///
 /// Intended for the panic hook of a program built with `panic = "abort"`, which should print the message and exit.
 pub fn describe_panic(panic: &PanicHookInfo<'_>) -> Option<String> {
-    let file = CURRENT_FILE.try_with(|inside| inside.borrow().clone()).ok()??;
+    let file = CURRENT_FILE.try_with(|current| current.borrow().clone()).ok()??;
     Some(panic_error(&file, panic.payload()).to_string())
 }
 

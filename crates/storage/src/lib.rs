@@ -25,11 +25,12 @@
 //! | `storage` | the database handle, which writes commits and publishes them to readers |
 //! | `view` | reads from a snapshot of one commit |
 //! | `scan` | reads all records in parallel |
+//! | `parallel` | supplies a second thread to `etched_mvcc` |
 //! | `file` | one open redb file and its write transactions |
 //! | `removal` | removes records, and repacks the remaining ones into full pages |
 //! | `codec` | encodes keys, values and checksums |
 //! | `encoded` | records that are encoded before their commit |
-//! | `packed` | compresses large records |
+//! | `compression` | compresses large records |
 //! | `parts` | splits records that are larger than a page |
 //! | `storage/space` | checks that a commit fits on the disk |
 //! | `storage/defragment` | copies the live rows into a new file |
@@ -49,6 +50,7 @@
 //! | `guard` | converts redb's errors and panics into one-line errors |
 
 mod codec;
+mod compression;
 mod device;
 mod encoded;
 mod error;
@@ -61,9 +63,9 @@ mod index_view;
 mod locks;
 mod margin;
 mod medium;
-mod packed;
 mod page_count;
 mod pages;
+mod parallel;
 mod parts;
 mod prefetch;
 mod read_only;

@@ -370,9 +370,8 @@ impl Medium for FileMedium {
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
-        let taken =
-            if_present(std::fs::metadata(&self.main))?.map_or(0, |file| file.blocks() * 512);
-        let unknown = DiskSpace { available: u64::MAX, used: taken, total: u64::MAX };
+        let used = if_present(std::fs::metadata(&self.main))?.map_or(0, |file| file.blocks() * 512);
+        let unknown = DiskSpace { available: u64::MAX, used, total: u64::MAX };
         let disk = match rustix::fs::statvfs(self.directory()) {
             // Some file systems and security policies do not allow querying the size.
             Err(error)
@@ -397,7 +396,7 @@ impl Medium for FileMedium {
                     available: disk.f_bavail,
                 };
                 let available = bytes(blocks.usable_in(self.directory())).saturating_add(reserved);
-                DiskSpace { available, used: taken, total }
+                DiskSpace { available, used, total }
             }
         })
     }
@@ -409,30 +408,30 @@ mod tests {
 
     #[test]
     fn a_file_that_was_replaced_while_it_was_opened_is_not_the_main_file() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().unwrap();
         let medium = FileMedium::new(&directory.path().join("db"));
-        drop(medium.create_copy().expect("a copy"));
-        medium.install_copy().expect("in its place");
-        let opened = medium.open_main().expect("readable").expect("there");
-        assert!(medium.is_main().expect("there"));
-        drop(medium.create_copy().expect("another copy"));
-        medium.install_copy().expect("in its place");
-        assert!(!medium.is_main().expect("there"));
+        drop(medium.create_copy().unwrap());
+        medium.install_copy().unwrap();
+        let opened = medium.open_main().unwrap().unwrap();
+        assert!(medium.is_main().unwrap());
+        drop(medium.create_copy().unwrap());
+        medium.install_copy().unwrap();
+        assert!(!medium.is_main().unwrap());
         drop(opened);
     }
 
     #[test]
     fn a_deleted_margin_is_made_again_only_after_the_next_open() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().unwrap();
         let margin = directory.path().join("margin");
         let open = || FileMedium {
             margin: Some(margin.clone()),
             ..FileMedium::new(&directory.path().join("db"))
         };
-        std::fs::write(&margin, [1; 8192]).expect("written");
+        std::fs::write(&margin, [1; 8192]).unwrap();
         let medium = open();
         assert!(medium.reserved() > 0);
-        std::fs::remove_file(&margin).expect("removed");
+        std::fs::remove_file(&margin).unwrap();
         medium.reserve(8192);
         assert!(!margin.exists());
         open().reserve(8192);

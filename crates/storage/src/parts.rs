@@ -65,7 +65,7 @@ pub(crate) fn split(
     let mut end = 0;
     for length in lengths(stored.len()) {
         append(&key(revision, count), &stored[end..end + length])?;
-        count = count.checked_add(1).expect("a record has less than 2 GiB");
+        count = count.checked_add(1).expect("a record is smaller than 2 GiB");
         end += length;
     }
     codec::replace_with_split_row(stored, revision, count, end);

@@ -19,15 +19,15 @@ pub(crate) fn read_all<T: Sync>(items: &[T], read: impl Fn(&T) -> bool + Sync) {
             read(item);
         }
     };
-    let wanted = HELPERS_MAX.min(items.len().saturating_sub(missed + 2));
-    let running = HELPERS.fetch_add(wanted, Ordering::Relaxed);
+    let helpers = HELPERS_MAX.min(items.len().saturating_sub(missed + 2));
+    let running = HELPERS.fetch_add(helpers, Ordering::Relaxed);
     thread::scope(|scope| {
-        for _ in 0..wanted.min(ALL_HELPERS_MAX.saturating_sub(running)) {
+        for _ in 0..helpers.min(ALL_HELPERS_MAX.saturating_sub(running)) {
             drop(thread::Builder::new().name("prefetch".to_owned()).spawn_scoped(scope, read_rest));
         }
         read_rest();
     });
-    HELPERS.fetch_sub(wanted, Ordering::Relaxed);
+    HELPERS.fetch_sub(helpers, Ordering::Relaxed);
 }
 
 #[cfg(test)]

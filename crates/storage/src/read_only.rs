@@ -188,9 +188,9 @@ fn split_by_block(offset: u64, length: usize) -> impl Iterator<Item = (u64, usiz
     std::iter::from_fn(move || {
         let at = offset + done as u64;
         let block_offset = (at % BLOCK) as usize;
-        let piece = done..length.min(done + BLOCK as usize - block_offset);
-        done = piece.end;
-        (!piece.is_empty()).then_some((at / BLOCK, block_offset, piece))
+        let range = done..length.min(done + BLOCK as usize - block_offset);
+        done = range.end;
+        (!range.is_empty()).then_some((at / BLOCK, block_offset, range))
     })
 }
 
@@ -208,10 +208,10 @@ impl StorageBackend for Overlay {
         let first = offset / BLOCK;
         let end = (offset + out.len() as u64).div_ceil(BLOCK);
         if written.blocks.range(first..end).next().is_some() {
-            for (block, block_offset, piece) in split_by_block(offset, out.len()) {
+            for (block, block_offset, range) in split_by_block(offset, out.len()) {
                 if let Some(bytes) = written.blocks.get(&block) {
-                    out[piece.clone()]
-                        .copy_from_slice(&bytes[block_offset..block_offset + piece.len()]);
+                    out[range.clone()]
+                        .copy_from_slice(&bytes[block_offset..block_offset + range.len()]);
                 }
             }
         }
@@ -237,14 +237,17 @@ impl StorageBackend for Overlay {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut written = self.written_mut();
-        for (block, block_offset, piece) in split_by_block(offset, data.len()) {
+        for (block, block_offset, range) in split_by_block(offset, data.len()) {
             if !written.blocks.contains_key(&block) {
                 let mut bytes = vec![0; BLOCK as usize].into_boxed_slice();
                 self.read_file(written.visible_bytes, block * BLOCK, &mut bytes)?;
                 written.blocks.insert(block, bytes);
             }
-            let bytes = written.blocks.get_mut(&block).expect("it was put there");
-            bytes[block_offset..block_offset + piece.len()].copy_from_slice(&data[piece]);
+            let bytes = written
+                .blocks
+                .get_mut(&block)
+                .expect("the block was just inserted if it was missing");
+            bytes[block_offset..block_offset + range.len()].copy_from_slice(&data[range]);
         }
         Ok(())
     }
@@ -303,8 +306,8 @@ mod tests {
         let killed = directory.path().join("killed");
         std::fs::copy(&path, &killed).unwrap();
         let before = std::fs::read(&killed).unwrap();
-        let (read, boot) = Storage::open_read_only(&killed, Options::default()).unwrap();
-        assert_eq!(boot.applied.index, 1);
+        let (read, opened_state) = Storage::open_read_only(&killed, Options::default()).unwrap();
+        assert_eq!(opened_state.applied.index, 1);
         assert_eq!(read.rows(Table::Lease).unwrap().len(), 1);
         let again = Storage::open_read_only(&killed, Options::default());
         assert!(matches!(again, Err(crate::Error::InUse { .. })));
@@ -355,11 +358,11 @@ mod tests {
         let path = directory.path().join("db");
         let open =
             || Storage::open_on(Arc::new(OnDiscs(ReadOnlyMedium::new(&path))), Options::default());
-        let (server, made) = Storage::open(&path, Options::default()).unwrap();
+        let (server, created) = Storage::open(&path, Options::default()).unwrap();
         assert!(matches!(open(), Err(Error::InUse { .. })));
         drop(server);
-        let (read, boot) = open().unwrap();
-        assert_eq!(boot.counts, made.counts);
+        let (read, opened_state) = open().unwrap();
+        assert_eq!(opened_state.counts, created.counts);
         let server = Storage::open(&path, Options::default());
         assert!(matches!(server, Err(Error::InUse { .. })));
         drop(read);

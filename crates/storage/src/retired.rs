@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn a_replaced_file_that_somebody_linked_keeps_its_bytes() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().unwrap();
         let name = directory.path().join("db");
         let link = directory.path().join("kept");
         let (storage, _) = Storage::open(&name, Options::default()).unwrap();
@@ -120,10 +120,10 @@ mod tests {
     fn a_replaced_file_that_is_being_copied_keeps_its_bytes_until_the_copy_is_done() {
         use std::io::Read as _;
 
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().unwrap();
         let name = directory.path().join("db");
         let (storage, _) = Storage::open(&name, Options::default()).unwrap();
-        let whole = std::fs::read(&name).unwrap();
+        let contents = std::fs::read(&name).unwrap();
         let mut backup = std::fs::File::open(&name).unwrap();
         let mut copied = vec![0; 1000];
         backup.read_exact(&mut copied).unwrap();
@@ -134,23 +134,23 @@ mod tests {
             assert!(old.has_readers() && old.shrink(4096));
         }
         backup.read_to_end(&mut copied).unwrap();
-        assert!(copied == whole, "{} of {} bytes", copied.len(), whole.len());
+        assert!(copied == contents, "{} of {} bytes", copied.len(), contents.len());
         drop(backup);
         assert!(!old.has_readers() && old.shrink(4096), "its room comes back in steps");
-        assert_eq!(old.file.as_ref().unwrap().length().unwrap(), whole.len() as u64 - 4096);
+        assert_eq!(old.file.as_ref().unwrap().length().unwrap(), contents.len() as u64 - 4096);
     }
 
     #[test]
     #[cfg(target_os = "linux")]
     fn a_replaced_file_is_cut_to_nothing_once_its_last_reader_has_gone() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().unwrap();
         let (storage, _) = Storage::open(&directory.path().join("db"), Options::default()).unwrap();
         let reader = storage.view();
         let mut copy = storage.begin_defragment().unwrap();
         while copy.step(1 << 20).unwrap() {}
         let mut old = copy.finish(|| true).unwrap();
         let length = |old: &RetiredFile| old.file.as_ref().map(|file| file.length().unwrap());
-        let before = length(&old).expect("a file");
+        let before = length(&old).unwrap();
         assert!(old.has_readers() && old.shrink(4096));
         assert_eq!(length(&old), Some(before));
         drop(reader);

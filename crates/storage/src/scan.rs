@@ -73,6 +73,7 @@ impl WorkRanges {
             return None;
         }
         let middle = until - left / 2;
+        debug_assert!(ranges[largest].claimed < middle, "a thread steals only unclaimed revisions");
         ranges[largest].until = middle;
         ranges[thread] = Range { claimed: middle, until };
         Some(ranges[thread])
@@ -126,7 +127,7 @@ impl View {
         let all = Range { claimed: first.main.max(start.main), until: last.main.saturating_add(1) };
         let plan = &WorkRanges::new(parts.len(), all);
         let read = thread::scope(|scope| {
-            let (first, others) = parts.split_first_mut().expect("a scan has a part");
+            let (first, others) = parts.split_first_mut().expect("a scan has at least one visitor");
             let others = others.iter_mut().zip(1..);
             // If a thread cannot be spawned, the other threads read its share.
             let others = others.filter_map(|(part, thread)| {
@@ -135,17 +136,19 @@ impl View {
             });
             let others: Vec<_> = others.collect();
             let mut read = vec![self.read(plan, start, 0, *first)];
-            read.extend(others.into_iter().map(|it| it.join().expect("reading does not panic")));
+            read.extend(others.into_iter().map(|handle| {
+                handle.join().expect("scan threads return errors instead of panicking")
+            }));
             read
         });
         let mut count = 0;
-        let mut whole = true;
+        let mut is_complete = true;
         for read in read {
             let (records, ended) = read?;
             count += records;
-            whole &= ended;
+            is_complete &= ended;
         }
-        Ok(whole.then_some(count))
+        Ok(is_complete.then_some(count))
     }
 
     /// Runs one scan thread. Returns the number of records it read, and false if its visitor stopped the scan.
@@ -157,7 +160,7 @@ impl View {
         part: &mut VisitPart<'_>,
     ) -> Result<(u64, bool)> {
         let mut count = 0;
-        let mut wanted = true;
+        let mut should_continue = true;
         while let Some(Range { claimed: from, until }) = plan.next(thread) {
             let from = Revision::start_of(from).max(start);
             let until = Revision::start_of(until);
@@ -174,17 +177,17 @@ impl View {
                 }
                 count += 1;
                 let flow = part(revision, record);
-                wanted = flow.is_continue();
+                should_continue = flow.is_continue();
                 flow
             });
-            if !wanted || read.is_err() {
+            if !should_continue || read.is_err() {
                 plan.stop();
                 read?;
                 break;
             }
             plan.done(thread);
         }
-        Ok((count, wanted))
+        Ok((count, should_continue))
     }
 }
 
@@ -197,18 +200,18 @@ mod tests {
         let plan = WorkRanges::new(2, Range { claimed: 2, until: 10 * CLAIM_REVISIONS });
         assert_eq!(plan.next(0).map(|range| range.until), Some(10 * CLAIM_REVISIONS));
         assert_eq!(plan.claim(0, 2 * CLAIM_REVISIONS), Some(3 * CLAIM_REVISIONS));
-        let taken = plan.next(1).expect("there is enough");
+        let stolen = plan.next(1).expect("the range is large enough to split");
         assert_eq!(
-            (taken.claimed, taken.until),
+            (stolen.claimed, stolen.until),
             (6 * CLAIM_REVISIONS + CLAIM_REVISIONS / 2, 10 * CLAIM_REVISIONS)
         );
-        assert_eq!(plan.claim(0, taken.claimed), None);
-        assert_eq!(plan.claim(0, taken.claimed - 1), Some(taken.claimed));
+        assert_eq!(plan.claim(0, stolen.claimed), None);
+        assert_eq!(plan.claim(0, stolen.claimed - 1), Some(stolen.claimed));
         plan.done(0);
-        let again = plan.next(0).expect("the other has most of its own");
-        assert_eq!(plan.claim(1, again.claimed), None);
+        let stolen_back = plan.next(0).expect("the other thread's range is large enough to split");
+        assert_eq!(plan.claim(1, stolen_back.claimed), None);
         plan.stop();
         assert!(plan.next(1).is_none());
-        assert_eq!(plan.claim(0, again.claimed), None);
+        assert_eq!(plan.claim(0, stolen_back.claimed), None);
     }
 }

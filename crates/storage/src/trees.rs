@@ -84,7 +84,7 @@ pub(crate) fn verify(
     is_cold: &dyn Fn() -> bool,
     found: &mut dyn FnMut(u64, PageChecksum),
 ) -> io::Result<()> {
-    let mut with_sum = |page: Page| {
+    let mut report_checksum = |page: Page| {
         if let Some(sum) = page.sum {
             found(page.offset / BLOCK as u64, sum);
         }
@@ -93,7 +93,7 @@ pub(crate) fn verify(
         file,
         if allocator { WalkScope::AllTables } else { WalkScope::UserTables },
         is_cold,
-        &mut with_sum,
+        &mut report_checksum,
     )
     .map(drop)
 }
@@ -185,7 +185,7 @@ fn walk_file(
         // redb either rejects such a file, or verifies all of it and rebuilds its free lists.
         return Ok(false);
     }
-    let count = |at| read_le::<4>(&header, at).expect("it is in the header") as u64;
+    let count = |at| read_le::<4>(&header, at).expect("the field lies within the header") as u64;
     let head_pages = count(REGION_HEAD_PAGES);
     let data_pages = count(REGION_DATA_PAGES);
     let commit = &header[COMMITS[usize::from(header[FLAGS] & SECOND_COMMIT)]..];
@@ -302,7 +302,8 @@ impl TreeWalker<'_> {
                 if table[0] != PLAIN_TABLE || is_system && !KNOWN_TABLES.contains(&name) {
                     self.is_known.set(false);
                 }
-                let width = |at| flagged(table, at).then(|| read_le::<4>(table, at + 1)).flatten();
+                let width =
+                    |at| is_flag_set(table, at).then(|| read_le::<4>(table, at + 1)).flatten();
                 let widths = Widths { key: width(KEY_WIDTH), value: width(VALUE_WIDTH) };
                 let needs_all = self.extent == WalkScope::Everything;
                 let mut visit = |leaf: &[u8]| match needs_all && name == UNREACHABLE_PAGES {
@@ -322,18 +323,18 @@ impl TreeWalker<'_> {
 
     /// Visits the pages listed in this leaf's values. Each value is a two-byte count followed by page numbers.
     fn listed_pages(&self, leaf: &[u8], widths: Widths) -> io::Result<()> {
-        let bad =
+        let corrupt =
             || io::Error::new(io::ErrorKind::InvalidData, "a list of freed pages does not parse");
-        let mut start = 4 + (4 + widths.key.ok_or_else(bad)?) * key_count(leaf);
+        let mut start = 4 + (4 + widths.key.ok_or_else(corrupt)?) * key_count(leaf);
         for row in 0..key_count(leaf) {
             let list = read_le::<2>(leaf, start)
                 .and_then(|count| leaf.get(start + 2..start + 2 + 8 * count));
-            for page in list.ok_or_else(bad)?.as_chunks().0 {
+            for page in list.ok_or_else(corrupt)?.as_chunks().0 {
                 let (offset, bytes) =
                     self.locate(Child { page: u64::from_le_bytes(*page), checksum: 0 })?;
                 self.found.borrow_mut()(Page { offset, bytes, sum: None, has_records: false });
             }
-            start = read_le::<4>(leaf, 4 + 4 * row).ok_or_else(bad)?;
+            start = read_le::<4>(leaf, 4 + 4 * row).ok_or_else(corrupt)?;
         }
         Ok(())
     }
@@ -415,7 +416,7 @@ fn read_le<const BYTES: usize>(bytes: &[u8], at: usize) -> Option<usize> {
     Some(digits.fold(0, |number, digit| number << 8 | usize::from(*digit)))
 }
 
-fn flagged(bytes: &[u8], at: usize) -> bool {
+fn is_flag_set(bytes: &[u8], at: usize) -> bool {
     bytes.get(at).is_some_and(|flag| *flag != 0)
 }
 
@@ -427,7 +428,7 @@ fn child(bytes: &[u8], page: usize, checksum: usize) -> Option<Child> {
 }
 
 fn root(bytes: &[u8], (flag, at): (usize, usize)) -> Option<Child> {
-    flagged(bytes, flag).then(|| child(bytes, at, at + 8)).flatten()
+    is_flag_set(bytes, flag).then(|| child(bytes, at, at + 8)).flatten()
 }
 
 /// The number of keys in a page.

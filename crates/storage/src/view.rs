@@ -21,6 +21,7 @@ use crate::{
     file::{OpenFile, RECORDS, table_definition},
     guard::ErrorGuard,
     index_state::IndexState,
+    parallel::run_on_two_threads,
     parts::{self, PARTS, PartKey},
     prefetch,
     types::{Applied, Counts, Table},
@@ -110,8 +111,8 @@ impl View {
             let what = format!("row counts are {found:?}, committed were {:?}", state.counts);
             return Err(file.guard.damaged(what));
         }
-        let near = near(&state);
-        Ok(Self { records, parts, rows, state, scan_gap_max: near, file })
+        let scan_gap_max = compute_scan_gap_max(&state);
+        Ok(Self { records, parts, rows, state, scan_gap_max, file })
     }
 
     pub(crate) fn guard(&self) -> &ErrorGuard {
@@ -312,6 +313,7 @@ impl View {
         revisions: &[Revision],
         visit: &mut dyn FnMut(usize, RawRecord<'_>),
     ) -> Result<()> {
+        debug_assert!(revisions.is_sorted(), "callers pass revisions in ascending order");
         // Concurrent reads would compete for the disk with a preload, which is much faster.
         let is_preloading = self
             .file
@@ -330,7 +332,7 @@ impl View {
             if has_missed {
                 self.prefetch(batch);
             }
-            self.visit_runs(batch, &mut |place, record| visit(first + place, record))?;
+            self.visit_runs(batch, &mut |position, record| visit(first + position, record))?;
             first = end;
             has_missed = (self.misses() - before) as usize * RECORDS_PER_MISS >= batch.len();
         }
@@ -348,7 +350,7 @@ impl View {
             let mut buffers = Buffers::default();
             while first < revisions.len() {
                 let run = run_length(&revisions[first..], self.scan_gap_max);
-                let visit = &mut |place, record: RawRecord<'_>| visit(first + place, record);
+                let visit = &mut |position, record: RawRecord<'_>| visit(first + position, record);
                 self.visit_run(&revisions[first..first + run], &mut buffers, visit)?;
                 first += run;
             }
@@ -364,32 +366,32 @@ impl View {
     ) -> Result<()> {
         let guard = &self.file.guard;
         let failed = |error| guard.redb("read", error);
-        let mut found = |place: usize, stored: &[u8]| {
-            visit(place, self.record(revisions[place], stored, buffers)?);
+        let mut found = |position: usize, stored: &[u8]| {
+            visit(position, self.record(revisions[position], stored, buffers)?);
             Ok(())
         };
         let [first, .., last] = revisions else {
             let stored = self.records.get(revisions[0]).map_err(failed)?;
             return stored.map_or(Ok(()), |stored| found(0, stored.value()));
         };
-        let mut place = 0;
+        let mut position = 0;
         let mut passed = 0;
         let mut rows = self.records.range(*first..=*last).map_err(failed)?;
         while let Some(row) = rows.next() {
             let (key, stored) = row.map_err(failed)?;
             let revision = key.value();
             passed += 1;
-            while revisions.get(place).is_some_and(|wanted| *wanted < revision) {
-                place += 1;
+            while revisions.get(position).is_some_and(|wanted| *wanted < revision) {
+                position += 1;
             }
-            while revisions.get(place) == Some(&revision) {
-                found(place, stored.value())?;
-                place += 1;
+            while revisions.get(position) == Some(&revision) {
+                found(position, stored.value())?;
+                position += 1;
                 passed = 0;
             }
             // A main revision may have any number of records, so seek to the next wanted record after skipping too
             // many.
-            if let (true, Some(next)) = (passed > self.scan_gap_max, revisions.get(place)) {
+            if let (true, Some(next)) = (passed > self.scan_gap_max, revisions.get(position)) {
                 rows = self.records.range(*next..=*last).map_err(failed)?;
                 passed = 0;
             }
@@ -472,14 +474,14 @@ impl View {
 }
 
 /// Returns the length of the prefix of `revisions` that is dense enough for a scan to be cheaper than separate lookups.
-fn run_length(revisions: &[Revision], near: i64) -> usize {
-    let far = |pair: &[Revision]| pair[1].main - pair[0].main > near;
-    revisions.windows(2).position(far).map_or(revisions.len(), |place| place + 1)
+fn run_length(revisions: &[Revision], gap_max: i64) -> usize {
+    let is_far = |pair: &[Revision]| pair[1].main - pair[0].main > gap_max;
+    revisions.windows(2).position(is_far).map_or(revisions.len(), |position| position + 1)
 }
 
 /// The largest gap between revisions for which a scan is cheaper than a lookup. A scan reads every page on its way and
 /// a lookup reads one, so this is about the number of average records in one and a half pages.
-fn near(state: &FileState) -> i64 {
+fn compute_scan_gap_max(state: &FileState) -> i64 {
     let mean = state.record_bytes / state.counts.records.max(1) + ROW_BYTES;
     i64::try_from(PAGE_BYTES * 3 / 2 / mean).unwrap_or(SCAN_GAP_MAX).clamp(1, SCAN_GAP_MAX)
 }
@@ -502,7 +504,7 @@ impl Records for View {
         revisions: &[Revision],
         visit: &mut dyn FnMut(usize, &[u8]),
     ) -> std::result::Result<(), RecordsError> {
-        let visit = &mut |place, record: RawRecord<'_>| visit(place, record.bytes);
+        let visit = &mut |position, record: RawRecord<'_>| visit(position, record.bytes);
         Self::visit_sorted(self, revisions, visit).map_err(Error::into)
     }
 
@@ -516,8 +518,8 @@ impl Records for View {
             return Ok(());
         }
         let mut order: Vec<usize> = (0..revisions.len()).collect();
-        order.sort_unstable_by_key(|&place| revisions[place]);
-        let sorted: Vec<Revision> = order.iter().map(|&place| revisions[place]).collect();
+        order.sort_unstable_by_key(|&position| revisions[position]);
+        let sorted: Vec<Revision> = order.iter().map(|&position| revisions[position]).collect();
         let start = found.len();
         found.resize(start + revisions.len(), None);
         let visit = &mut |nth: usize, record: RawRecord<'_>| {
@@ -541,5 +543,9 @@ impl Records for View {
 
     fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> std::result::Result<(), RecordsError> {
         Self::scan_all(self, parts).map_err(Error::into)
+    }
+
+    fn run_in_parallel(&self, work: &(dyn Fn() + Sync)) {
+        run_on_two_threads(work);
     }
 }

@@ -38,7 +38,7 @@ struct Replayed {
 }
 
 impl Replayed {
-    fn feed(&mut self, step: &Step) {
+    fn replay_step(&mut self, step: &Step) {
         match step {
             Step::CreateCopy(id) => {
                 assert_eq!(*id, self.synced.len());
@@ -49,7 +49,7 @@ impl Replayed {
             Step::Write(id, ..) | Step::SetLen(id, _) => self.unsynced[*id].push(step.clone()),
             Step::Sync(id) => {
                 for step in std::mem::take(&mut self.unsynced[*id]) {
-                    carry_out(&mut self.synced[*id], &step);
+                    apply_step(&mut self.synced[*id], &step);
                 }
             }
             Step::Install => self.main = self.copy.take(),
@@ -59,9 +59,9 @@ impl Replayed {
     }
 
     /// Returns the contents of the main file that the next startup would find after a crash.
-    fn crash(&self, kept: Surviving) -> Option<Vec<u8>> {
-        let mut random = Rng::new(if let Surviving::Some(seed) = kept { seed } else { 0 });
-        let id = match kept {
+    fn crash(&self, surviving: Surviving) -> Option<Vec<u8>> {
+        let mut random = Rng::new(if let Surviving::Some(seed) = surviving { seed } else { 0 });
+        let id = match surviving {
             Surviving::Nothing => self.durable,
             Surviving::Everything => self.main,
             Surviving::Some(_) if random.below(2) == 0 => self.durable,
@@ -69,21 +69,23 @@ impl Replayed {
         }?;
         let mut file = self.synced[id].clone();
         for step in &self.unsynced[id] {
-            let keep = match kept {
+            let keep = match surviving {
                 Surviving::Nothing => false,
                 Surviving::Everything => true,
                 Surviving::Some(_) => random.below(2) == 0,
             };
             match step {
                 // A write may be torn at a sector boundary.
-                Step::Write(id, offset, data) if matches!(kept, Surviving::Some(_)) && !keep => {
+                Step::Write(id, offset, data)
+                    if matches!(surviving, Surviving::Some(_)) && !keep =>
+                {
                     let sectors = data.len() / 512;
                     if sectors > 1 && random.below(2) == 0 {
                         let part = data[..512 * random.below(sectors)].to_vec();
-                        carry_out(&mut file, &Step::Write(*id, *offset, part));
+                        apply_step(&mut file, &Step::Write(*id, *offset, part));
                     }
                 }
-                step if keep => carry_out(&mut file, step),
+                step if keep => apply_step(&mut file, step),
                 _ => {}
             }
         }
@@ -91,7 +93,7 @@ impl Replayed {
     }
 }
 
-fn carry_out(file: &mut Vec<u8>, step: &Step) {
+fn apply_step(file: &mut Vec<u8>, step: &Step) {
     match step {
         Step::Write(_, offset, data) => write_at(file, *offset, data),
         Step::SetLen(_, len) => file.resize(*len as usize, 0),
@@ -102,7 +104,7 @@ fn carry_out(file: &mut Vec<u8>, step: &Step) {
 fn run(seed: u64) -> (Vec<Step>, Vec<Written>) {
     let medium = MemMedium::default();
     let mut written = Vec::new();
-    let (storage, _) = medium.open().expect("an empty disk");
+    let (storage, _) = medium.open().expect("a store opens on an empty disk");
     let mut workload = Workload::new(seed);
     let created =
         Written { from: 0, until: medium.steps(), durable: true, after: workload.model.clone() };
@@ -119,7 +121,7 @@ fn run(seed: u64) -> (Vec<Step>, Vec<Written>) {
         let from = medium.steps();
         let commit = workload.commit(12);
         let durability = if durable { Durability::Checkpoint } else { Durability::Buffered };
-        storage.commit(&commit, durability).expect("there is room");
+        storage.commit(&commit, durability).expect("the disk has space");
         let after = workload.model.clone();
         written.push(Written { from, until: medium.steps(), durable, after });
     }
@@ -133,19 +135,19 @@ fn run(seed: u64) -> (Vec<Step>, Vec<Written>) {
 /// installed, whereas checkpoints are already durable in the old file. The old file's space is released at the end.
 fn defragment(medium: &MemMedium, storage: &Storage, workload: &mut Workload) -> Vec<Written> {
     let mut written = Vec::new();
-    let mut copy = storage.begin_defragment().expect("there is room");
+    let mut copy = storage.begin_defragment().expect("the disk has space");
     for round in 0..4 {
-        copy.step(3000).expect("there is room");
+        copy.step(3000).expect("the disk has space");
         let from = medium.steps();
         let durable = round == 1;
         let durability = if durable { Durability::Checkpoint } else { Durability::Buffered };
-        storage.commit(&workload.commit(4), durability).expect("there is room");
+        storage.commit(&workload.commit(4), durability).expect("the disk has space");
         let until = medium.steps();
         let after = workload.model.clone();
         written.push(Written { from, until, durable, after });
     }
     let from = medium.steps();
-    let mut old = copy.finish(|| true).expect("there is room");
+    let mut old = copy.finish(|| true).expect("the disk has space");
     let until = medium.steps();
     let after = workload.model.clone();
     written.push(Written { from, until, durable: true, after });
@@ -163,11 +165,11 @@ fn save_index(medium: &MemMedium, storage: &Storage, workload: &mut Workload) ->
     let revisions: Vec<Revision> = workload.model.records.keys().copied().collect();
     for (round, revisions) in revisions.chunks(revisions.len().div_ceil(2)).enumerate() {
         let block = revisions.iter().flat_map(|at| [at.main as u8, at.sub as u8]).collect();
-        writer.add(&[block]).expect("there is room");
+        writer.add(&[block]).expect("the disk has space");
         let from = medium.steps();
         let durable = round == 0;
         let durability = if durable { Durability::Checkpoint } else { Durability::Buffered };
-        storage.commit(&workload.commit(2), durability).expect("there is room");
+        storage.commit(&workload.commit(2), durability).expect("the disk has space");
         written.push(Written {
             from,
             until: medium.steps(),
@@ -175,10 +177,10 @@ fn save_index(medium: &MemMedium, storage: &Storage, workload: &mut Workload) ->
             after: workload.model.clone(),
         });
     }
-    writer.finish().expect("there is room");
-    while writer.remove_stale().expect("there is room") {}
+    writer.finish().expect("the disk has space");
+    while writer.remove_stale().expect("the disk has space") {}
     let from = medium.steps();
-    writer.checkpoint(|| true).expect("there is room");
+    writer.checkpoint(|| true).expect("the disk has space");
     written.push(Written {
         from,
         until: medium.steps(),
@@ -190,16 +192,17 @@ fn save_index(medium: &MemMedium, storage: &Storage, workload: &mut Workload) ->
 
 /// Returns the revisions that startup would load from an index written by [`save_index`].
 fn revisions_of(index: &dyn SavedIndex) -> Vec<Revision> {
-    let bytes: Vec<u8> =
-        (0..index.blocks()).flat_map(|nth| index.block(nth).expect("whole")).collect();
+    let bytes: Vec<u8> = (0..index.blocks())
+        .flat_map(|nth| index.block(nth).expect("the saved index is intact"))
+        .collect();
     let listed = bytes.chunks(2).map(|pair| Revision { main: pair[0].into(), sub: pair[1].into() });
-    let removed = index.removed().expect("whole");
+    let removed = index.removed().expect("the saved index is intact");
     let mut revisions: Vec<Revision> = listed.filter(|at| !removed.contains(at)).collect();
     let mut newer = |revision, _: RawRecord<'_>| {
         revisions.push(revision);
         ControlFlow::Continue(())
     };
-    index.scan_newer(&mut [&mut newer]).expect("whole");
+    index.scan_newer(&mut [&mut newer]).expect("the saved index is intact");
     revisions
 }
 
@@ -239,40 +242,43 @@ fn a_crash_at_any_step_leaves_the_state_of_one_commit_from_the_last_checkpoint_o
     for seed in 1..=3 {
         let (steps, written) = run(seed);
         let mut replayed = Replayed::default();
-        for (place, step) in steps.iter().enumerate() {
-            replayed.feed(step);
-            let done = place + 1;
-            for kept in [
+        for (position, step) in steps.iter().enumerate() {
+            replayed.replay_step(step);
+            let done = position + 1;
+            for surviving in [
                 Surviving::Nothing,
                 Surviving::Everything,
                 Surviving::Some(seed + 77 * done as u64),
             ] {
-                crashes += usize::from(check(&replayed, kept, done, &written));
+                crashes += usize::from(check(&replayed, surviving, done, &written));
             }
         }
     }
     assert!(crashes > 300, "only {crashes} crashes were tried");
 }
 
-fn check(replayed: &Replayed, kept: Surviving, done: usize, written: &[Written]) -> bool {
-    let Some(file) = replayed.crash(kept) else { return false };
-    let (storage, boot) = MemMedium::with_main(file)
+fn check(replayed: &Replayed, surviving: Surviving, done: usize, written: &[Written]) -> bool {
+    let Some(file) = replayed.crash(surviving) else { return false };
+    let (storage, opened_state) = MemMedium::with_main(file)
         .open()
-        .unwrap_or_else(|error| panic!("after step {done}, {kept:?} kept: {error}"));
-    let floor = written.iter().rposition(|commit| commit.durable && commit.until <= done);
+        .unwrap_or_else(|error| panic!("after step {done}, {surviving:?} kept: {error}"));
+    let last_durable = written.iter().rposition(|commit| commit.durable && commit.until <= done);
     // The first file may be visible under its name before the rename is durable.
-    let floor = floor.unwrap_or(0);
+    let last_durable = last_durable.unwrap_or(0);
     let allowed =
-        written[floor..].iter().filter(|commit| commit.from < done || commit.until <= done);
-    let found = allowed.clone().find(|commit| commit.after.applied == boot.applied);
+        written[last_durable..].iter().filter(|commit| commit.from < done || commit.until <= done);
+    let found = allowed.clone().find(|commit| commit.after.applied == opened_state.applied);
     let found = found.unwrap_or_else(|| {
         let allowed: Vec<_> = allowed.map(|commit| commit.after.applied).collect();
-        panic!("after step {done}, {kept:?} kept: {:?} is none of {allowed:?}", boot.applied)
+        panic!(
+            "after step {done}, {surviving:?} kept: {:?} is none of {allowed:?}",
+            opened_state.applied
+        )
     });
     found.after.expect(&storage);
-    if let Some(index) = storage.saved_index().expect("whole") {
+    if let Some(index) = storage.saved_index().expect("the saved index is intact") {
         let revisions: Vec<Revision> = found.after.records.keys().copied().collect();
-        assert_eq!(revisions_of(&index), revisions, "after step {done}, {kept:?} kept");
+        assert_eq!(revisions_of(&index), revisions, "after step {done}, {surviving:?} kept");
     }
     true
 }
@@ -286,8 +292,8 @@ fn a_drop_makes_no_buffered_commit_durable() {
     let checkpoint = workload.model.clone();
     storage.commit(&workload.commit(10), Durability::Buffered).unwrap();
     drop(storage);
-    let (storage, boot) = medium.open().unwrap();
-    assert_eq!(boot.applied, checkpoint.applied);
+    let (storage, opened_state) = medium.open().unwrap();
+    assert_eq!(opened_state.applied, checkpoint.applied);
     checkpoint.expect(&storage);
 }
 

@@ -22,7 +22,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 fn filled() -> (MemMedium, Workload) {
     quiet_panics();
     let medium = MemMedium::default();
-    let (storage, _) = medium.open().expect("an empty disk");
+    let (storage, _) = medium.open().expect("a store opens on an empty disk");
     let mut workload = Workload::new(5);
     workload.fill(&storage, 6, 60);
     drop(storage);
@@ -30,25 +30,25 @@ fn filled() -> (MemMedium, Workload) {
 }
 
 /// Returns every `stride`-th offset that holds data.
-fn places(bytes: &[u8], stride: usize) -> Vec<usize> {
+fn data_offsets(bytes: &[u8], stride: usize) -> Vec<usize> {
     let used = bytes.iter().enumerate().filter(|(_, byte)| **byte != 0);
     let header = 0..512;
-    header.step_by(7).chain(used.map(|(place, _)| place).skip(512).step_by(stride)).collect()
+    header.step_by(7).chain(used.map(|(offset, _)| offset).skip(512).step_by(stride)).collect()
 }
 
-/// Runs `job` for every offset in `places` on a separate thread, so that an endless loop fails the test.
-fn for_each_place(places: Vec<usize>, job: impl Fn(usize) + Send + 'static) {
+/// Runs `job` for every offset in `offsets` on a separate thread, so that an endless loop fails the test.
+fn for_each_offset(offsets: Vec<usize>, job: impl Fn(usize) + Send + 'static) {
     let (sender, receiver) = mpsc::channel();
     let worker = thread::spawn(move || {
-        for place in places {
-            sender.send(place).expect("the test listens");
-            job(place);
+        for offset in offsets {
+            sender.send(offset).expect("the receiver is alive");
+            job(offset);
         }
     });
     let mut last = None;
     loop {
         match receiver.recv_timeout(PATIENCE) {
-            Ok(place) => last = Some(place),
+            Ok(offset) => last = Some(offset),
             Err(mpsc::RecvTimeoutError::Disconnected) => break,
             Err(mpsc::RecvTimeoutError::Timeout) => panic!("byte {last:?} makes a read endless"),
         }
@@ -60,32 +60,32 @@ fn for_each_place(places: Vec<usize>, job: impl Fn(usize) + Send + 'static) {
 fn quiet_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let usual = std::panic::take_hook();
+        let default_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| match etched_storage::describe_panic(panic) {
             Some(line) => assert!(line.contains("memory/db") && !line.contains('\n')),
-            None => usual(panic),
+            None => default_hook(panic),
         }));
     });
 }
 
-fn one_line(error: &Error) {
+fn assert_one_line(error: &Error) {
     let line = error.to_string();
     assert!(!line.contains('\n') && line.contains("memory/db"), "{line:?}");
 }
 
 /// Asserts that the error triggers a repair. Any other error would make a cluster member exit and wait for its
 /// operator.
-fn leads_to_a_repair(error: &Error, place: usize) {
-    one_line(error);
-    assert!(matches!(error, Error::Damaged { .. } | Error::Foreign { .. }), "{place}: {error}");
+fn assert_repairable(error: &Error, offset: usize) {
+    assert_one_line(error);
+    assert!(matches!(error, Error::Damaged { .. } | Error::Foreign { .. }), "{offset}: {error}");
 }
 
 /// Checks that every read returns correct data or an error. Returns whether all reads succeeded.
-fn right_or_error(storage: &Storage, model: &Model) -> bool {
-    let mut all_right = true;
+fn check_reads(storage: &Storage, model: &Model) -> bool {
+    let mut all_succeeded = true;
     let mut failed = |error: Error| {
-        one_line(&error);
-        all_right = false;
+        assert_one_line(&error);
+        all_succeeded = false;
     };
     for (revision, record) in model.records.iter().step_by(7) {
         match storage.view().get(*revision) {
@@ -103,7 +103,7 @@ fn right_or_error(storage: &Storage, model: &Model) -> bool {
         }
         Err(error) => failed(error),
     }
-    all_right
+    all_succeeded
 }
 
 #[test]
@@ -113,24 +113,27 @@ fn a_flipped_byte_in_a_closed_file_gives_right_answers_or_an_error() {
     let model = workload.model.clone();
     // Also corrupt the entry count in each page header.
     let heads = (4096..bytes.len()).step_by(4096).filter(|page| bytes[*page] != 0);
-    let tried = places(&bytes, 2503).into_iter().chain(heads.map(|page| page + 2)).collect();
-    for_each_place(tried, {
+    let offsets =
+        data_offsets(&bytes, 2503).into_iter().chain(heads.map(|page| page + 2)).collect();
+    for_each_offset(offsets, {
         let bytes = bytes.clone();
-        move |place| {
+        move |offset| {
             let mut bytes = bytes.clone();
-            bytes[place] ^= 1 << (place % 8);
+            bytes[offset] ^= 1 << (offset % 8);
             match MemMedium::with_main(bytes).open() {
-                Ok((storage, boot)) if boot.applied == model.applied => {
-                    right_or_error(&storage, &model);
+                Ok((storage, opened_state)) if opened_state.applied == model.applied => {
+                    check_reads(&storage, &model);
                 }
-                Ok((_, boot)) => panic!("byte {place}: state of {:?}", boot.applied),
-                Err(error) => leads_to_a_repair(&error, place),
+                Ok((_, opened_state)) => {
+                    panic!("byte {offset}: state of {:?}", opened_state.applied)
+                }
+                Err(error) => assert_repairable(&error, offset),
             }
         }
     });
     // Conversely, an uncorrupted file must produce no errors.
     let (storage, _) = MemMedium::with_main(bytes).open().unwrap();
-    assert!(right_or_error(&storage, &workload.model));
+    assert!(check_reads(&storage, &workload.model));
 }
 
 #[test]
@@ -141,18 +144,18 @@ fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_par
     let bytes = medium.main_bytes();
     let model = workload.model;
     let mut detected = 0;
-    let mut tried = places(&bytes, 4001);
+    let mut offsets = data_offsets(&bytes, 4001);
     // Skip the padding that a debug build of redb adds to pages, which its checksums do not cover.
-    tried.retain(|place| bytes[*place..*place + 4] != [0xff; 4]);
-    let count = tried.len();
-    for place in tried {
+    offsets.retain(|offset| bytes[*offset..*offset + 4] != [0xff; 4]);
+    let count = offsets.len();
+    for offset in offsets {
         let medium = MemMedium::with_main(bytes.clone());
         let options = etched_storage::Options { cache_bytes: 0, ..Default::default() };
         let (storage, _) = medium.open_with(options).unwrap();
         // The full scan at startup, after which every page has a known checksum.
         model.expect(&storage);
-        medium.disk().files[0][place] ^= 0x10;
-        let mut right = right_or_error(&storage, &model);
+        medium.disk().files[0][offset] ^= 0x10;
+        let mut is_correct = check_reads(&storage, &model);
         let keys: Vec<_> = model.records.keys().copied().collect();
         for ends in keys.chunks(40) {
             let from = ends[0];
@@ -161,15 +164,15 @@ fn a_byte_flipped_under_an_open_file_gives_right_answers_or_an_error_also_in_par
             match scan(&storage, from, until) {
                 Ok(found) => {
                     let expected = model.records.range(from..until);
-                    assert!(found.iter().map(|(at, record)| (at, record)).eq(expected), "{place}");
+                    assert!(found.iter().map(|(at, record)| (at, record)).eq(expected), "{offset}");
                 }
                 Err(error) => {
-                    one_line(&error);
-                    right = false;
+                    assert_one_line(&error);
+                    is_correct = false;
                 }
             }
         }
-        detected += usize::from(!right);
+        detected += usize::from(!is_correct);
     }
     assert!(detected > count / 4, "{detected} of {count}: the flips hit nothing that is read");
 }
@@ -248,26 +251,26 @@ fn writing_to_a_damaged_file_never_turns_into_wrong_data() {
     let (medium, workload) = filled();
     let bytes = medium.main_bytes();
     let model = workload.model;
-    for_each_place(places(&bytes, 9001), move |place| {
+    for_each_offset(data_offsets(&bytes, 9001), move |offset| {
         let mut bytes = bytes.clone();
-        bytes[place] ^= 0x04;
+        bytes[offset] ^= 0x04;
         let medium = MemMedium::with_main(bytes);
-        let Ok((storage, boot)) = medium.open() else { return };
-        assert_eq!(boot.applied, model.applied);
-        let mut workload = Workload::after(model.clone(), place as u64);
+        let Ok((storage, opened_state)) = medium.open() else { return };
+        assert_eq!(opened_state.applied, model.applied);
+        let mut workload = Workload::after(model.clone(), offset as u64);
         let commit = workload.commit(50);
         let written = storage.commit(&commit, Durability::Checkpoint);
         if let Err(error) = &written {
-            one_line(error);
+            assert_one_line(error);
             return;
         }
-        right_or_error(&storage, &workload.model);
+        check_reads(&storage, &workload.model);
         drop(storage);
         match medium.open() {
             Ok((storage, _)) => {
-                right_or_error(&storage, &workload.model);
+                check_reads(&storage, &workload.model);
             }
-            Err(error) => one_line(&error),
+            Err(error) => assert_one_line(&error),
         }
     });
 }
@@ -275,11 +278,11 @@ fn writing_to_a_damaged_file_never_turns_into_wrong_data() {
 /// A file with branch pages, and with pages that redb has yet to free.
 fn with_branches() -> (Vec<u8>, Model) {
     let (medium, mut workload) = filled();
-    let (storage, _) = medium.open().expect("a sound file");
+    let (storage, _) = medium.open().expect("an intact file opens");
     workload.fill(&storage, 3, 60);
     // The open view prevents redb from freeing the pages that these commits replace.
     let view = storage.view();
-    storage.commit(&workload.commit(5), Durability::Checkpoint).expect("a sound file");
+    storage.commit(&workload.commit(5), Durability::Checkpoint).expect("an intact file opens");
     // Capture the bytes while the file is open, as a killed process would leave them.
     let bytes = medium.main_bytes();
     drop(view);
@@ -309,26 +312,28 @@ fn a_file_that_passes_the_start_with_a_flipped_bit_outside_its_records_loses_non
     let (bytes, model) = with_branches();
     let leaves = pages_of(&bytes, 1).filter(|page| !has_records(&bytes[*page..], &model));
     let pages = leaves.chain(pages_of(&bytes, 2));
-    let in_pages = pages.flat_map(|page| [26, 90].map(|place| page + place));
-    let tried: Vec<usize> = (9..32).chain(in_pages).collect();
+    let in_pages = pages.flat_map(|page| [26, 90].map(|offset| page + offset));
+    let offsets: Vec<usize> = (9..32).chain(in_pages).collect();
     let refused = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&refused);
-    for_each_place(tried, move |place| {
+    for_each_offset(offsets, move |offset| {
         let mut bytes = bytes.clone();
-        bytes[place] ^= 0x02;
+        bytes[offset] ^= 0x02;
         let started = MemMedium::with_main(bytes).open().and_then(|(storage, _)| {
             Model::read(&storage)?;
             Ok(storage)
         });
-        let Ok(storage) = started.inspect_err(one_line) else {
+        let Ok(storage) = started.inspect_err(assert_one_line) else {
             counted.fetch_add(1, Ordering::Relaxed);
             return;
         };
         let mut workload = Workload::after(model.clone(), 3);
         for _ in 0..3 {
-            storage.commit(&workload.commit(15), Durability::Checkpoint).expect("it has started");
+            storage
+                .commit(&workload.commit(15), Durability::Checkpoint)
+                .expect("a store that has opened accepts commits");
         }
-        assert!(right_or_error(&storage, &workload.model), "records were destroyed");
+        assert!(check_reads(&storage, &workload.model), "records were destroyed");
     });
     assert!(refused.load(Ordering::Relaxed) > 0, "the flips hit nothing that is used");
 }
@@ -344,7 +349,7 @@ fn records_can_be_read_from_a_file_whose_list_of_pages_to_free_is_damaged() {
         let length = end.checked_sub(4 + 20 * usize::from(bytes[page + 2]))?;
         [2 + 8 * 200, 2 + 8 * 400].contains(&length).then_some(page + end)
     });
-    let rescued = ends.filter(|end| {
+    let recovered = ends.filter(|end| {
         let mut bytes = bytes.clone();
         // Corrupt an unused slot, which only the checksum can detect.
         bytes[end - 1] ^= 1;
@@ -353,7 +358,7 @@ fn records_can_be_read_from_a_file_whose_list_of_pages_to_free_is_damaged() {
         model.expect(&storage);
         matches!(MemMedium::with_main(bytes).open(), Err(Error::Damaged { .. }))
     });
-    assert!(rescued.count() > 0, "no damaged list stops a start");
+    assert!(recovered.count() > 0, "no damaged list stops a start");
 }
 
 #[test]
@@ -393,8 +398,8 @@ fn a_file_that_is_cut_at_any_length_counts_as_damaged() {
     let bytes = medium.main_bytes();
     for length in (0..=8192).chain((1..40).map(|part| bytes.len() * part / 40)) {
         match MemMedium::with_main(bytes[..length].to_vec()).open() {
-            Ok((storage, _)) => assert!(!right_or_error(&storage, &workload.model)),
-            Err(error) => leads_to_a_repair(&error, length),
+            Ok((storage, _)) => assert!(!check_reads(&storage, &workload.model)),
+            Err(error) => assert_repairable(&error, length),
         }
     }
 }
@@ -405,19 +410,19 @@ fn a_file_that_is_cut_while_it_is_open_counts_as_damaged() {
     let options = etched_storage::Options { cache_bytes: 0, ..Default::default() };
     let (storage, _) = medium.open_with(options).unwrap();
     medium.disk().files.iter_mut().for_each(|file| file.truncate(4096));
-    leads_to_a_repair(&Model::read(&storage).err().unwrap(), 4096);
+    assert_repairable(&Model::read(&storage).err().unwrap(), 4096);
     assert!(storage.damage().is_some());
 }
 
 #[test]
 fn a_flipped_bit_in_any_byte_of_the_header_is_harmless_or_counts_as_damage() {
     let (medium, workload) = filled();
-    for place in 0..320 {
+    for offset in 0..320 {
         let mut bytes = medium.main_bytes();
-        bytes[place] ^= 1;
+        bytes[offset] ^= 1;
         match MemMedium::with_main(bytes).open() {
-            Ok((storage, _)) => assert!(right_or_error(&storage, &workload.model), "{place}"),
-            Err(error) => leads_to_a_repair(&error, place),
+            Ok((storage, _)) => assert!(check_reads(&storage, &workload.model), "{offset}"),
+            Err(error) => assert_repairable(&error, offset),
         }
     }
 }
@@ -458,8 +463,8 @@ fn after_damage_was_met_a_commit_does_not_pretend() {
     medium.disk().files.iter_mut().for_each(|file| file[4096..].fill(0xA5));
     let commit = workload.commit(5);
     let error = storage.commit(&commit, Durability::Checkpoint).unwrap_err();
-    one_line(&error);
+    assert_one_line(&error);
     let again = storage
         .commit(&Commit { applied: commit.applied, ..Commit::default() }, Durability::Buffered);
-    one_line(&again.unwrap_err());
+    assert_one_line(&again.unwrap_err());
 }

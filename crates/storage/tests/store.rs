@@ -26,7 +26,7 @@ use etched_storage::{
 use redb::TableDefinition;
 
 fn open(path: &Path) -> (Storage, etched_storage::OpenedState) {
-    Storage::open(path, Options::default()).expect("the folder is there")
+    Storage::open(path, Options::default()).expect("the directory exists")
 }
 
 fn record(text: &'static str) -> Record {
@@ -41,13 +41,13 @@ fn at(index: u64) -> Commit {
 fn a_new_file_says_so_and_is_empty() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
-    let (storage, boot) = open(&path);
-    assert!(boot.created);
+    let (storage, opened_state) = open(&path);
+    assert!(opened_state.created);
     assert_eq!(
-        (boot.applied, boot.conf_state, boot.format),
+        (opened_state.applied, opened_state.conf_state, opened_state.format),
         (Applied::default(), None, FORMAT_VERSION)
     );
-    assert_eq!(boot.counts, Default::default());
+    assert_eq!(opened_state.counts, Default::default());
     assert_eq!(storage.rows(Table::Lease).unwrap(), []);
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     drop(storage);
@@ -69,10 +69,10 @@ fn everything_committed_comes_back_after_a_reopen() {
     let path = directory.path().join("db");
     let mut workload = Workload::new(21);
     for _ in 0..3 {
-        let (storage, boot) = open(&path);
-        assert_eq!(boot.applied, workload.model.applied);
-        assert_eq!(boot.conf_state, workload.model.conf_state);
-        assert_eq!(boot.counts.records, workload.model.records.len() as u64);
+        let (storage, opened_state) = open(&path);
+        assert_eq!(opened_state.applied, workload.model.applied);
+        assert_eq!(opened_state.conf_state, workload.model.conf_state);
+        assert_eq!(opened_state.counts.records, workload.model.records.len() as u64);
         workload.model.expect(&storage);
         workload.fill(&storage, 3, 40);
         workload.model.expect(&storage);
@@ -146,8 +146,8 @@ fn wanted_records_are_read_and_not_what_fills_pages_between_them() {
         assert!(found.into_iter().eq(expected), "{length} bytes, each {gap}th");
         let read = medium.disk().read - before;
         // One or two pages per record, plus the branch pages above them.
-        let most = wanted.len() * length.next_multiple_of(4096) * 3 / 2 + (128 << 10);
-        assert!(read <= most, "{length} bytes, each {gap}th: {read} bytes were read, not {most}");
+        let max = wanted.len() * length.next_multiple_of(4096) * 3 / 2 + (128 << 10);
+        assert!(read <= max, "{length} bytes, each {gap}th: {read} bytes were read, not {max}");
     }
 }
 
@@ -238,16 +238,16 @@ fn what_goes_against_the_order_of_the_log_is_refused_and_changes_nothing() {
     workload.fill(&storage, 2, 10);
     let last = *workload.model.records.keys().last().unwrap();
     let applied = workload.model.applied;
-    let back =
+    let older_index =
         Commit { applied: Applied { index: applied.index - 1, ..applied }, ..Commit::default() };
-    let twice = Commit { applied, records: vec![(last, record("x"))], ..Commit::default() };
+    let repeated = Commit { applied, records: vec![(last, record("x"))], ..Commit::default() };
     let next = Revision { main: last.main + 1, sub: 0 };
     let equal = Commit {
         applied,
         records: vec![(next, record("x")), (next, record("y"))],
         ..Commit::default()
     };
-    for wrong in [back, twice, equal] {
+    for wrong in [older_index, repeated, equal] {
         let error = storage.commit(&wrong, Durability::Buffered).unwrap_err();
         assert!(matches!(error, Error::OutOfOrder { .. }), "{error}");
     }
@@ -274,11 +274,11 @@ fn removed_records_are_gone_and_absent_ones_are_skipped() {
 }
 
 /// A store with these records, after a checkpoint.
-fn holding(records: &[(Revision, Record)]) -> (MemMedium, Storage) {
+fn store_with(records: &[(Revision, Record)]) -> (MemMedium, Storage) {
     let medium = MemMedium::default();
-    let (storage, _) = medium.open().expect("an empty disk");
+    let (storage, _) = medium.open().expect("a store opens on an empty disk");
     let commit = Commit { records: records.to_vec(), ..at(1) };
-    storage.commit(&commit, Durability::Checkpoint).expect("there is space");
+    storage.commit(&commit, Durability::Checkpoint).expect("the disk has space");
     (medium, storage)
 }
 
@@ -289,12 +289,12 @@ fn pages_stay_full_when_half_of_the_records_are_removed() {
         let records = noise(std::iter::repeat_n(length, (1 << 20) / length));
         let (gone, kept): (Vec<_>, Vec<_>) =
             records.iter().cloned().partition(|_| random.chance(50));
-        let (_, storage) = holding(&records);
+        let (_, storage) = store_with(&records);
         let removed = gone.iter().map(|(revision, _)| *revision).collect();
         storage.commit(&Commit { removed, ..at(2) }, Durability::Checkpoint).unwrap();
         let pages = storage.count_pages().unwrap().unwrap();
-        let least = holding(&kept).1.count_pages().unwrap().unwrap();
-        assert!(pages <= least + least / 20, "{length}: {pages} for {least}");
+        let min = store_with(&kept).1.count_pages().unwrap().unwrap();
+        assert!(pages <= min + min / 20, "{length}: {pages} for {min}");
     }
 }
 
@@ -302,10 +302,10 @@ fn pages_stay_full_when_half_of_the_records_are_removed() {
 fn a_removal_writes_at_most_a_page_for_each_record() {
     for (length, step) in [(100, 30), (100, 100), (1000, 8), (1000, 12), (1500, 7), (3000, 4)] {
         let records = noise(std::iter::repeat_n(length, (2 << 20) / length));
-        let (medium, storage) = holding(&records);
+        let (medium, storage) = store_with(&records);
         let removed: Vec<_> = records.iter().step_by(step).map(|(at, _)| *at).collect();
         // Allow extra pages for branches, the state row and redb's system tables.
-        let most = removed.len() + 32;
+        let max = removed.len() + 32;
         medium.disk().steps.clear();
         storage.commit(&Commit { removed, ..at(2) }, Durability::Checkpoint).unwrap();
         let mut pages = BTreeSet::new();
@@ -315,7 +315,7 @@ fn a_removal_writes_at_most_a_page_for_each_record() {
             }
         }
         let written = pages.len();
-        assert!(written <= most, "one in {step} of {length} bytes: {written}, not {most}");
+        assert!(written <= max, "one in {step} of {length} bytes: {written}, not {max}");
     }
 }
 
@@ -335,7 +335,7 @@ fn any_list_of_removals_leaves_exactly_the_other_records() {
             *revision = Revision { main: 2 + number / subs, sub: number % subs };
         }
         let all: Vec<Revision> = records.iter().map(|(revision, _)| *revision).collect();
-        let (medium, storage) = holding(&records);
+        let (medium, storage) = store_with(&records);
         // Later rounds also remove records that were already removed.
         for index in 2..6 {
             let percent = random.pick(&[2, 20, 50, 80]);
@@ -372,11 +372,11 @@ fn a_copy_another_process_is_making_is_left_alone_and_a_stale_one_goes() {
     let path = directory.path().join("db");
     let copy = directory.path().join("db.new");
     std::fs::write(&copy, "half").unwrap();
-    let held = std::fs::File::open(&copy).unwrap();
-    held.try_lock().unwrap();
+    let lock_holder = std::fs::File::open(&copy).unwrap();
+    lock_holder.try_lock().unwrap();
     let error = Storage::open(&path, Options::default()).unwrap_err();
     assert!(matches!(error, Error::InUse { .. }), "{error}");
-    drop(held);
+    drop(lock_holder);
     drop(open(&path));
     std::fs::write(&copy, "half").unwrap();
     open(&path);
@@ -393,19 +393,19 @@ fn a_folder_that_is_missing_or_a_folder_at_the_place_of_the_file_is_one_line() {
 }
 
 /// Overwrites the format version in a file.
-fn call_it(path: &Path, format: u32) {
-    let own: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("etched");
-    let db = redb::Database::open(path).expect("nobody has it open");
-    let writing = db.begin_write().expect("it can be written to");
+fn set_format_version(path: &Path, format: u32) {
+    let internal: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("etched");
+    let db = redb::Database::open(path).expect("the file is not in use");
+    let write_txn = db.begin_write().expect("the file is writable");
     let version = format.to_le_bytes();
     let crc = crc32c::crc32c(b"etched");
     let crc = crc32c::crc32c_append(crc, &6_u64.to_le_bytes());
     let crc = crc32c::crc32c_append(crc32c::crc32c_append(crc, b"format"), &version);
     let value = [&crc.to_le_bytes()[..], &version].concat();
-    let mut table = writing.open_table(own).expect("it has the table");
-    table.insert(b"format".as_slice(), value.as_slice()).expect("there is room");
+    let mut table = write_txn.open_table(internal).expect("the table exists");
+    table.insert(b"format".as_slice(), value.as_slice()).expect("the disk has space");
     drop(table);
-    writing.commit().expect("there is room");
+    write_txn.commit().expect("the disk has space");
 }
 
 #[test]
@@ -413,7 +413,7 @@ fn a_newer_format_is_refused_and_named() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     drop(open(&path));
-    call_it(&path, FORMAT_VERSION + 1);
+    set_format_version(&path, FORMAT_VERSION + 1);
     let error = Storage::open(&path, Options::default()).unwrap_err();
     assert!(matches!(error, Error::TooNew { found: 4, known: 3, .. }), "{error}");
     assert!(error.to_string().contains("start a newer etched"));
@@ -424,19 +424,19 @@ fn a_file_of_the_first_format_gets_the_present_one_with_what_older_builds_cannot
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("db");
     drop(open(&path));
-    call_it(&path, 1);
-    let (storage, boot) = open(&path);
-    assert_eq!(boot.format, 1);
+    set_format_version(&path, 1);
+    let (storage, opened_state) = open(&path);
+    assert_eq!(opened_state.format, 1);
     drop(storage);
-    let (storage, boot) = open(&path);
-    assert_eq!(boot.format, 1, "nothing was written");
+    let (storage, opened_state) = open(&path);
+    assert_eq!(opened_state.format, 1, "nothing was written");
     let mut commit = at(1);
     let large = Record { tombstone: false, bytes: "value ".repeat(1000).into() };
     commit.records.push((Revision { main: 2, sub: 0 }, large.clone()));
     storage.commit(&commit, Durability::Checkpoint).unwrap();
     drop(storage);
-    let (storage, boot) = open(&path);
-    assert_eq!(boot.format, FORMAT_VERSION);
+    let (storage, opened_state) = open(&path);
+    assert_eq!(opened_state.format, FORMAT_VERSION);
     assert_eq!(storage.view().get(Revision { main: 2, sub: 0 }).unwrap(), Some(large));
 }
 
@@ -486,7 +486,8 @@ fn records_that_are_larger_than_a_page_take_little_more_than_their_bytes() {
         let revisions = records.iter().map(|(at, _)| *at);
         let revisions: Vec<Revision> = revisions.collect();
         storage.commit(&Commit { records, ..at(1) }, Durability::Checkpoint).unwrap();
-        let pages = storage.count_pages().unwrap().expect("a checkpoint") as usize;
+        let pages =
+            storage.count_pages().unwrap().expect("the last commit was a checkpoint") as usize;
         assert!((bytes..bytes + bytes / 4).contains(&pages), "{length}: {pages} for {bytes}");
         storage.remove_records(&revisions).unwrap();
         assert_eq!(storage.count_pages().unwrap(), None);
@@ -526,16 +527,16 @@ fn a_part_that_is_missing_or_belongs_to_another_record_is_damage() {
         let commit = Commit { records: noise([5000; 2].into_iter()), ..at(1) };
         open(&path).0.commit(&commit, Durability::Checkpoint).unwrap();
         let db = redb::Database::open(&path).unwrap();
-        let writing = db.begin_write().unwrap();
+        let write_txn = db.begin_write().unwrap();
         let parts: TableDefinition<'_, &[u8; 18], &[u8]> = TableDefinition::new("key_parts");
-        let mut parts = writing.open_table(parts).unwrap();
+        let mut parts = write_txn.open_table(parts).unwrap();
         let key = *parts.pop_first().unwrap().unwrap().0.value();
         if !is_missing {
             let other = parts.pop_first().unwrap().unwrap().1.value().to_vec();
             parts.insert(&key, other.as_slice()).unwrap();
         }
         drop(parts);
-        writing.commit().unwrap();
+        write_txn.commit().unwrap();
         drop(db);
         let error = open(&path).0.view().get(Revision::start_of(2)).unwrap_err();
         assert!(matches!(error, Error::Damaged { .. }), "{error}");
@@ -552,10 +553,10 @@ fn a_row_lost_behind_our_back_is_found_at_open() {
     storage.commit(&commit, Durability::Checkpoint).unwrap();
     drop(storage);
     let db = redb::Database::open(&path).unwrap();
-    let writing = db.begin_write().unwrap();
+    let write_txn = db.begin_write().unwrap();
     let auth: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("auth");
-    writing.open_table(auth).unwrap().remove(b"authEnabled".as_slice()).unwrap();
-    writing.commit().unwrap();
+    write_txn.open_table(auth).unwrap().remove(b"authEnabled".as_slice()).unwrap();
+    write_txn.commit().unwrap();
     drop(db);
     let error = Storage::open(&path, Options::default()).unwrap_err();
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
@@ -655,7 +656,7 @@ fn a_disk_that_fills_up_under_a_copy_costs_the_copy_only() {
     let error = copy.step(10_000).unwrap_err();
     assert!(matches!(error, Error::NoSpace { usable: true, .. }), "{error}");
     // Now the disk reports that it is full only on a write.
-    medium.disk().space_lies = true;
+    medium.disk().overreports_space = true;
     let error = loop {
         match copy.step(1 << 20) {
             Ok(true) => {}
@@ -665,7 +666,7 @@ fn a_disk_that_fills_up_under_a_copy_costs_the_copy_only() {
     };
     assert!(matches!(error, Error::NoSpace { usable: true, .. }), "{error}");
     medium.disk().available = None;
-    medium.disk().space_lies = false;
+    medium.disk().overreports_space = false;
     workload.fill(&storage, 1, 5);
     workload.model.expect(&storage);
 }
@@ -732,9 +733,9 @@ fn the_space_for_records_of_any_length_is_known_before_they_are_written() {
         let commit = Commit { records: records.collect(), ..at(2) };
         storage.commit(&commit, Durability::Checkpoint).unwrap();
         storage.commit(&at(3), Durability::Checkpoint).unwrap();
-        let taken = storage.count_pages().unwrap().unwrap() - before;
+        let added = storage.count_pages().unwrap().unwrap() - before;
         let known = commit.records.len() as u64 * record_bytes(length);
-        assert!((taken..taken * 3 / 2).contains(&known), "{length}: {known}, took {taken}");
+        assert!((added..added * 3 / 2).contains(&known), "{length}: {known}, took {added}");
     }
 }
 
@@ -749,7 +750,7 @@ fn a_disk_that_fills_up_in_the_middle_says_that_the_handle_is_of_no_more_use() {
     let full = |medium: &MemMedium| {
         let mut disk = medium.disk();
         disk.available = Some(0);
-        disk.space_lies = true;
+        disk.overreports_space = true;
     };
     full(&medium);
     let error = storage.commit(&commit, Durability::Checkpoint).unwrap_err();
@@ -758,8 +759,8 @@ fn a_disk_that_fills_up_in_the_middle_says_that_the_handle_is_of_no_more_use() {
     assert!(matches!(error, Error::Stopped { .. }), "{error}");
     drop(storage);
     medium.disk().available = None;
-    let (storage, boot) = medium.open().unwrap();
-    assert_eq!(boot.applied, model.applied);
+    let (storage, opened_state) = medium.open().unwrap();
+    assert_eq!(opened_state.applied, model.applied);
     model.expect(&storage);
     storage.commit(&commit, Durability::Checkpoint).unwrap();
 }
@@ -783,7 +784,7 @@ fn only_a_large_commit_is_synced_in_larger_pieces() {
         let written = |step: &Step| if let Step::Write(_, _, data) = step { data.len() } else { 0 };
         let disk = medium.disk();
         let between_syncs = disk.steps[before..].split(|step| matches!(step, Step::Sync(_)));
-        let most = between_syncs.map(|steps| steps.iter().map(written).sum::<usize>()).max();
-        assert_eq!(most.unwrap() / PIECE, pieces, "{revisions} revisions");
+        let max = between_syncs.map(|steps| steps.iter().map(written).sum::<usize>()).max();
+        assert_eq!(max.unwrap() / PIECE, pieces, "{revisions} revisions");
     }
 }

@@ -13,7 +13,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::limit;
-use crate::record::RecordsError;
+use crate::parallel::map_pair;
+use crate::record::{Records, RecordsError};
 
 use super::Tree;
 use super::entry::Entry;
@@ -149,22 +150,26 @@ impl Builder {
             let changes = Vec::with_capacity(CHUNK);
             self.chunks.push(Chunk { ends, changes, ..Chunk::default() });
         }
-        let chunk = self.chunks.last_mut().expect("one was pushed");
+        let chunk = self.chunks.last_mut().expect("a chunk was just added if there was none");
         if lease != 0 {
             chunk.leases.push((chunk.changes.len() as u32, lease));
         }
         chunk.bytes.extend_from_slice(key);
         let end = u32::try_from(chunk.bytes.len());
-        chunk.ends.push(end.expect("a key is far shorter than 4 GiB"));
+        chunk.ends.push(end.expect("a chunk's keys take less than 4 GiB"));
         chunk.changes.push(change);
     }
 
-    /// Makes the tree from the changes of several builders. Each change must have been added once.
-    pub(crate) fn finish(builders: impl IntoIterator<Item = Self>) -> BuiltIndex {
+    /// Makes the tree from the changes of several builders. Each change must have been added once. `records`
+    /// supplies the second thread.
+    pub(crate) fn finish(
+        builders: impl IntoIterator<Item = Self>,
+        records: &dyn Records,
+    ) -> BuiltIndex {
         let all = Self::merge(builders);
-        let (items, middle) = all.sorted();
+        let (items, middle) = all.sorted(records);
         let (low, high) = items.split_at(middle);
-        BuiltIndex::from_parts(map_halves(middle > 0, [low, high], |items| {
+        BuiltIndex::from_parts(map_halves(records, middle > 0, [low, high], |items| {
             let mut part = Part::default();
             let mut changes = Vec::new();
             all.groups(items).for_each(|group| all.add(&mut part, group, &mut changes));
@@ -175,17 +180,20 @@ impl Builder {
     /// Like [`Self::finish`], but also merges in the older changes from a saved index.
     pub(crate) fn finish_saved(
         builders: impl IntoIterator<Item = Self>,
+        records: &dyn Records,
         saved: &dyn SavedIndex,
     ) -> Result<BuiltIndex, RecordsError> {
         let all = Self::merge(builders);
         let blocks = BlockReader::new(saved)?;
-        let (items, _) = all.sorted();
+        let (items, _) = all.sorted(records);
         let (middle, pivot) = blocks.middle()?;
         let (low, high) =
             items.split_at(items.partition_point(|item| all.key(item.position) <= &*pivot));
         // The pivot key's changes may begin before the middle block, so the pivot key belongs to the lower half.
-        let [low, high] =
-            map_halves(true, [(low, 0, false), (high, middle, true)], |(items, first, is_high)| {
+        let [low, high] = map_pair(
+            records,
+            [(low, 0, false), (high, middle, true)],
+            |(items, first, is_high)| {
                 let mut part = Part::default();
                 let mut newer = Vec::new();
                 let mut groups = all.groups(items).peekable();
@@ -207,7 +215,8 @@ impl Builder {
                 })?;
                 groups.for_each(|group| all.add(&mut part, group, &mut newer));
                 Ok(part)
-            });
+            },
+        );
         Ok(BuiltIndex::from_parts([low?, high?]))
     }
 
@@ -225,7 +234,7 @@ impl Builder {
 
     /// Returns all changes sorted by key, and a key boundary near the middle. The boundary is 0 if there are too few
     /// changes to use two threads.
-    fn sorted(&self) -> (Vec<SortItem>, usize) {
+    fn sorted(&self, records: &dyn Records) -> (Vec<SortItem>, usize) {
         let depth = self.prefix.as_ref().map_or(0, Vec::len);
         let mut items: Vec<SortItem> = Vec::with_capacity(self.chunks.len() * CHUNK);
         for (nth, chunk) in self.chunks.iter().enumerate() {
@@ -235,7 +244,9 @@ impl Builder {
             );
         }
         let middle = if items.len() < PARALLEL_MIN { 0 } else { partition(&mut items) };
-        map_halves(middle > 0, items.split_at_mut(middle).into(), |half| self.sort(half, depth, 0));
+        map_halves(records, middle > 0, items.split_at_mut(middle).into(), |half| {
+            self.sort(half, depth, 0)
+        });
         (items, middle)
     }
 
@@ -298,7 +309,7 @@ impl Builder {
         let older = changes.len();
         changes.extend(group.iter().map(|item| self.change(item.position)));
         let newest = (0..group.len()).max_by_key(|nth| changes[older + nth].revision());
-        let newest = group[newest.expect("a group has an item")].position;
+        let newest = group[newest.expect("a group is never empty")].position;
         // The changes form a few ascending runs, which a stable sort merges efficiently.
         changes[older..].sort_by_key(|change| change.revision());
         part.push(self.key(newest), changes, self.lease(newest));
@@ -308,21 +319,12 @@ impl Builder {
 
 /// Runs `work` on both halves, using two threads if `parallel` is set.
 fn map_halves<H: Send, T: Send>(
+    records: &dyn Records,
     parallel: bool,
     halves: [H; 2],
     work: impl Fn(H) -> T + Sync,
 ) -> [T; 2] {
-    if !parallel {
-        return halves.map(work);
-    }
-    let [low, high] = halves;
-    let mut low = Some(low);
-    let (done, high) = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, || low.take().map(&work));
-        let high = work(high);
-        (thread.ok().and_then(|thread| thread.join().expect("building does not panic")), high)
-    });
-    [done.unwrap_or_else(|| work(low.expect("a refused thread has not taken its half"))), high]
+    if parallel { map_pair(records, halves, work) } else { halves.map(work) }
 }
 
 /// Partitions the items around the median word of a sample. Returns the length of the lower part.

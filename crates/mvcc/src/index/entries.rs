@@ -127,7 +127,7 @@ impl EntryList {
         if let Self::Packed(list) = self {
             *self = Self::Unpacked(list.iter().map(|packed| packed.unpack()).collect());
         }
-        let Self::Unpacked(list) = self else { unreachable!("it was unpacked") };
+        let Self::Unpacked(list) = self else { unreachable!("the list was just unpacked") };
         list
     }
 }
@@ -142,17 +142,17 @@ mod tests {
             let tail = tail as u32 | (leased as u32 * LEASED);
             Entry::put(Revision { main, sub }, main - age, version, tail)
         };
-        let most = BITS.map(|bits| (1 << bits) - 1);
-        let tombstone = Entry::tombstone(Revision { main: most[0], sub: most[3] });
+        let max = BITS.map(|bits| (1 << bits) - 1);
+        let tombstone = Entry::tombstone(Revision { main: max[0], sub: max[3] });
         for too_large in 0..5 {
             let mut list = EntryList::default();
-            list.push(entry(most));
+            list.push(entry(max));
             list.push(tombstone);
             assert!(matches!(list, EntryList::Packed(_)));
-            let mut numbers = most;
+            let mut numbers = max;
             numbers[too_large] += 1;
             list.push(entry(numbers));
-            assert_eq!(list.iter().collect::<Vec<_>>(), [entry(most), tombstone, entry(numbers)]);
+            assert_eq!(list.iter().collect::<Vec<_>>(), [entry(max), tombstone, entry(numbers)]);
             assert_eq!(list.split_off(2).get(0), entry(numbers));
             assert!(matches!(list, EntryList::Packed(_)));
         }

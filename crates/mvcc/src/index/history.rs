@@ -58,7 +58,7 @@ impl OlderChanges {
     pub(super) fn push(&mut self, slot: usize, entry: Entry) {
         let stop = self.recent.partition_point(|recent| recent.slot() <= slot);
         grow(&mut self.recent, 1);
-        self.recent.insert(stop, Recent { slot: narrow(slot), entry });
+        self.recent.insert(stop, Recent { slot: slot_as_u16(slot), entry });
         let start = self.recent.partition_point(|recent| recent.slot() < slot);
         if stop + 1 - start > RUN_MAX {
             let run: Arc<[Entry]> = self.recent.drain(start..=stop).map(|r| r.entry).collect();
@@ -70,11 +70,11 @@ impl OlderChanges {
     pub(super) fn push_run(&mut self, slot: usize, entries: &[Entry]) {
         if entries.len() <= RUN_MAX {
             grow(&mut self.recent, entries.len());
-            let slot = narrow(slot);
+            let slot = slot_as_u16(slot);
             self.recent.extend(entries.iter().map(|&entry| Recent { slot, entry }));
         } else {
             let chunks = entries.chunks(CHUNK_MAX).map(Arc::from).collect();
-            self.sealed.push((narrow(slot), chunks));
+            self.sealed.push((slot_as_u16(slot), chunks));
         }
     }
 
@@ -139,14 +139,14 @@ impl OlderChanges {
         let mut right =
             Self { recent: self.recent.split_off(recent), sealed: self.sealed.split_off(sealed) };
         self.recent.shrink_to_fit();
-        right.recent.iter_mut().for_each(|recent| recent.slot -= narrow(slot));
-        right.sealed.iter_mut().for_each(|(other, _)| *other -= narrow(slot));
+        right.recent.iter_mut().for_each(|recent| recent.slot -= slot_as_u16(slot));
+        right.sealed.iter_mut().for_each(|(other, _)| *other -= slot_as_u16(slot));
         right
     }
 
     /// Appends the changes of the right sibling leaf, renumbering its slots to start at `slot`.
     pub(super) fn append(&mut self, right: &Self, slot: usize) {
-        let moved = |other: u16| other + narrow(slot);
+        let moved = |other: u16| other + slot_as_u16(slot);
         self.recent.extend(right.recent.iter().map(|r| Recent { slot: moved(r.slot), ..*r }));
         self.sealed.extend(right.sealed.iter().map(|(other, c)| (moved(*other), c.clone())));
     }
@@ -160,7 +160,8 @@ impl OlderChanges {
         budget: &mut usize,
         dropped: &mut Vec<Revision>,
     ) -> bool {
-        let Ok(position) = self.sealed.binary_search_by_key(&narrow(slot), |(other, _)| *other)
+        let Ok(position) =
+            self.sealed.binary_search_by_key(&slot_as_u16(slot), |(other, _)| *other)
         else {
             return true;
         };
@@ -208,7 +209,7 @@ impl OlderChanges {
     }
 
     fn seal(&mut self, slot: usize, run: Arc<[Entry]>) {
-        let key = narrow(slot);
+        let key = slot_as_u16(slot);
         let position = match self.sealed.binary_search_by_key(&key, |(other, _)| *other) {
             Ok(position) => position,
             Err(position) => {
@@ -231,6 +232,6 @@ impl OlderChanges {
     }
 }
 
-fn narrow(slot: usize) -> u16 {
-    u16::try_from(slot).expect("a leaf has few slots")
+fn slot_as_u16(slot: usize) -> u16 {
+    u16::try_from(slot).expect("a leaf has fewer than 2^16 slots")
 }

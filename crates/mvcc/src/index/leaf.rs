@@ -62,7 +62,7 @@ impl Leaf {
 
     /// Adds a key that is above all others, with all of its changes, the oldest first.
     pub(super) fn push(&mut self, key: &[u8], changes: &[Entry]) {
-        let (&latest, older) = changes.split_last().expect("a key has a change");
+        let (&latest, older) = changes.split_last().expect("every key has at least one change");
         debug_assert!(self.len() == 0 || self.key(self.len() - 1) < key, "keys are in order");
         debug_assert!(changes.is_sorted_by_key(|entry| entry.revision()), "changes are in order");
         self.keys.push(key);
@@ -70,8 +70,8 @@ impl Leaf {
         self.older.push_run(self.latest.len() - 1, older);
         self.sums.live += usize::from(latest.is_live());
         self.sums.dirty += usize::from(!older.is_empty() || !latest.is_live());
-        let turned = changes.iter().map(|entry| entry.liveness_changed_at()).max().unwrap_or(0);
-        self.sums.liveness_changed_at = self.sums.liveness_changed_at.max(turned);
+        let changed_at = changes.iter().map(|entry| entry.liveness_changed_at()).max().unwrap_or(0);
+        self.sums.liveness_changed_at = self.sums.liveness_changed_at.max(changed_at);
     }
 
     /// Appends a change to `key`, which must be the newest change in the store. Returns the key's previous change.
@@ -111,9 +111,9 @@ impl Leaf {
         self.account_for(entry, true);
     }
 
-    fn account_for(&mut self, entry: Entry, turned: bool) {
+    fn account_for(&mut self, entry: Entry, changes_liveness: bool) {
         self.sums.live += usize::from(entry.is_live());
-        if turned {
+        if changes_liveness {
             self.sums.liveness_changed_at = self.sums.liveness_changed_at.max(entry.main());
         }
     }
@@ -164,8 +164,8 @@ impl Leaf {
     ) -> bool {
         let cutoffs: Vec<Revision> =
             (0..self.len()).map(|slot| self.prune_cutoff(slot, compact_revision)).collect();
-        for (slot, &cut) in cutoffs.iter().enumerate() {
-            if !self.older.prune_sealed(slot, cut, budget, dropped) {
+        for (slot, &cutoff) in cutoffs.iter().enumerate() {
+            if !self.older.prune_sealed(slot, cutoff, budget, dropped) {
                 return false;
             }
         }
@@ -210,14 +210,14 @@ impl Leaf {
         }
     }
 
-    fn recount(&self, turned: i64) -> SubtreeStats {
+    fn recount(&self, liveness_changed_at: i64) -> SubtreeStats {
         let live = self.latest.iter().filter(|entry| entry.is_live()).count();
         let mut dirty: Vec<bool> = self.latest.iter().map(|entry| !entry.is_live()).collect();
         self.older.slots().for_each(|slot| dirty[slot] = true);
         SubtreeStats {
             live,
             dirty: dirty.into_iter().filter(|dirty| *dirty).count(),
-            liveness_changed_at: turned,
+            liveness_changed_at,
         }
     }
 
@@ -247,9 +247,9 @@ impl Leaf {
         from: Option<&[u8]>,
         until: Option<&[u8]>,
     ) -> std::ops::Range<usize> {
-        let place = |bound: &[u8]| self.keys.partition_point(|key| key < bound);
-        let start = from.map_or(0, place);
-        start..until.map_or(self.len(), place).max(start)
+        let position = |bound: &[u8]| self.keys.partition_point(|key| key < bound);
+        let start = from.map_or(0, position);
+        start..until.map_or(self.len(), position).max(start)
     }
 
     /// Returns the change that is visible at main revision `main`, or `None` if the key did not exist then.

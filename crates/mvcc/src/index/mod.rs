@@ -67,7 +67,7 @@ impl<'a> KeyRange<'a> {
     pub(crate) const ALL: Self = Self::Range { from: &[], until: None };
 
     fn span(self) -> Span<'a> {
-        let Self::Range { from, until } = self else { unreachable!("a span of one key") };
+        let Self::Range { from, until } = self else { unreachable!("only a key range has a span") };
         Span { from: Some(from).filter(|from| !from.is_empty()), until }
     }
 }

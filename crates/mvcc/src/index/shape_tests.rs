@@ -6,6 +6,7 @@ use super::counts::CountCache;
 use super::keys::grow;
 use super::leaf::Leaf;
 use super::*;
+use crate::tests::fake::FakeRecords;
 
 fn at(main: usize) -> Revision {
     Revision::start_of(main as i64 + 2)
@@ -26,10 +27,10 @@ fn leaf(keys: usize, bytes: usize) -> Leaf {
     leaf
 }
 
-fn built(keys: usize, bytes: usize) -> Tree {
+fn build_tree(keys: usize, bytes: usize) -> Tree {
     let mut builder = Builder::default();
     (0..keys).for_each(|nth| builder.push(&key(nth, bytes), put(nth), 0));
-    Builder::finish([builder]).tree
+    Builder::finish([builder], &FakeRecords::default()).tree
 }
 
 /// The numbers of keys in the leaves, and of children in the inner nodes.
@@ -82,7 +83,7 @@ fn two_leaves_are_merged_if_they_fill_at_most_half_of_one() {
 
 #[test]
 fn an_inner_node_is_split_in_halves_for_its_children_or_for_the_bytes_of_its_separators() {
-    for (bytes, most) in [(1, 6), (16 << 10, 5), (20_000, 4), (40_000, 3)] {
+    for (bytes, max) in [(1, 6), (16 << 10, 5), (20_000, 4), (40_000, 3)] {
         let mut tree = Tree::default();
         let mut seen = Vec::new();
         for nth in 0..60 {
@@ -90,14 +91,14 @@ fn an_inner_node_is_split_in_halves_for_its_children_or_for_the_bytes_of_its_sep
             seen.extend(Shape::from_tree(&tree).inner);
         }
         let sizes = (seen.iter().min(), seen.iter().max());
-        assert_eq!(sizes, (Some(&2), Some(&most)), "keys of {bytes} bytes");
+        assert_eq!(sizes, (Some(&2), Some(&max)), "keys of {bytes} bytes");
     }
 }
 
 #[test]
 fn a_sweep_leaves_no_node_that_is_too_large_and_no_level_that_is_useless() {
     for (kept, bytes) in [(0, 1), (1, 1), (2, 1), (3, 1), (30, 1), (90, 1), (30, 20_000)] {
-        let mut tree = built(180, bytes);
+        let mut tree = build_tree(180, bytes);
         for nth in (0..180).filter(|nth| kept == 0 || nth % (180 / kept) != 0) {
             tree.write(&key(nth, bytes), at(200 + nth), None);
         }
@@ -111,10 +112,10 @@ fn a_sweep_leaves_no_node_that_is_too_large_and_no_level_that_is_useless() {
 
 #[test]
 fn a_new_tree_has_space_in_each_node_and_finds_each_key() {
-    for (keys, bytes, most) in (1..90).map(|keys| (keys, 1, 4)).chain([(9, 8 << 10, 2)]) {
-        let tree = built(keys, bytes);
+    for (keys, bytes, max) in (1..90).map(|keys| (keys, 1, 4)).chain([(9, 8 << 10, 2)]) {
+        let tree = build_tree(keys, bytes);
         let Shape { leaves, inner } = Shape::from_tree(&tree);
-        assert_eq!(leaves.iter().max(), Some(&most.min(keys)), "{keys} keys");
+        assert_eq!(leaves.iter().max(), Some(&max.min(keys)), "{keys} keys");
         assert!(inner.iter().all(|children| (2..=4).contains(children)), "{keys}: {inner:?}");
         assert!((0..keys).all(|nth| tree.at(&key(nth, bytes), LATEST).is_some()), "{keys} keys");
     }
@@ -122,7 +123,7 @@ fn a_new_tree_has_space_in_each_node_and_finds_each_key() {
 
 #[test]
 fn the_root_knows_how_many_keys_have_something_to_prune() {
-    let mut tree = built(20, 1);
+    let mut tree = build_tree(20, 1);
     let mut main = 20;
     assert_eq!(tree.root.sums.dirty, 0);
     // From the first round on, every key has an older change. The last round seals those changes.
@@ -147,7 +148,7 @@ fn a_step_of_a_sweep_drops_at_most_one_chunk_of_a_key_with_many_changes() {
         written.write(b"key", at(nth), Some(1));
         builder.push(b"key", put(nth), 0);
     }
-    for mut tree in [written, Builder::finish([builder]).tree] {
+    for mut tree in [written, Builder::finish([builder], &FakeRecords::default()).tree] {
         let mut from = Some(Vec::new());
         let mut steps = Vec::new();
         while let Some(key) = from {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
+use crate::tests::fake::FakeRecords;
 
 /// Every change of every key, oldest first.
 type Model = BTreeMap<Vec<u8>, Vec<(Revision, bool)>>;
@@ -79,17 +80,17 @@ fn check(tree: &Tree, model: &Model, main: i64) {
 
 /// Compacts the model at `compact_revision`, and returns the removed revisions.
 fn forget(model: &mut Model, compact_revision: i64) -> Vec<Revision> {
-    let mut forgotten = Vec::new();
+    let mut pruned = Vec::new();
     model.retain(|_, changes| {
         let below =
             changes.iter().filter(|(revision, _)| revision.main <= compact_revision).count();
         let keeps =
             |&(revision, dead): &(Revision, bool)| !dead || revision.main == compact_revision;
         let keep = usize::from(below > 0 && keeps(&changes[below - 1]));
-        forgotten.extend(changes.drain(..below - keep).map(|(revision, _)| revision));
+        pruned.extend(changes.drain(..below - keep).map(|(revision, _)| revision));
         !changes.is_empty()
     });
-    forgotten
+    pruned
 }
 
 /// A sweep that is not finished.
@@ -135,10 +136,10 @@ fn rebuilt(model: &Model) -> Tree {
     all.sort_by_key(|(revision, ..)| *revision);
     // Simulate two threads that read alternating batches of changes, starting with the last batch.
     let mut builders = [Builder::default(), Builder::default()];
-    for (nth, piece) in all.chunks(7).enumerate().rev() {
-        piece.iter().for_each(|(_, key, entry)| builders[nth % 2].push(key, *entry, 0));
+    for (nth, batch) in all.chunks(7).enumerate().rev() {
+        batch.iter().for_each(|(_, key, entry)| builders[nth % 2].push(key, *entry, 0));
     }
-    Builder::finish(builders).tree
+    Builder::finish(builders, &FakeRecords::default()).tree
 }
 
 proptest! {
@@ -206,7 +207,7 @@ proptest! {
             builders[nth / 5 % 2].push(key, Entry::put(revision, revision.main, 1, 1), lease);
             model.insert(key.clone(), (revision, lease));
         }
-        let built = Builder::finish(builders);
+        let built = Builder::finish(builders, &FakeRecords::default());
         let expected: Vec<_> = model.iter().map(|(key, (at, _))| (key.clone(), *at)).collect();
         prop_assert_eq!(found(&built.tree, KeyRange::ALL, LATEST), expected);
         let leased = model.iter().filter(|(_, (_, lease))| *lease != 0);
@@ -239,8 +240,8 @@ fn counts_at_an_old_revision_stay_true_when_nodes_merge() {
         tree.write(&name(nth), Revision { main: nth + 2, sub: 0 }, Some(1));
     }
     let mut main = 2000;
-    let mut delete = |tree: &mut Tree, chosen: fn(i64) -> bool| {
-        for nth in (0..1000).filter(|nth| chosen(*nth)) {
+    let mut delete = |tree: &mut Tree, is_selected: fn(i64) -> bool| {
+        for nth in (0..1000).filter(|nth| is_selected(*nth)) {
             main += 1;
             tree.write(&name(nth), Revision { main, sub: 0 }, None);
         }

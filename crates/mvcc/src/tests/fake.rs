@@ -14,7 +14,7 @@ use crate::{
 
 /// In-memory storage that can be made to fail.
 #[derive(Debug, Default)]
-pub(super) struct FakeRecords {
+pub(crate) struct FakeRecords {
     pub(super) rows: Mutex<BTreeMap<Revision, Record>>,
     pub(super) broken: Mutex<bool>,
     /// Number of records that scans have read.
@@ -28,6 +28,14 @@ impl FakeRecords {
 }
 
 impl Records for FakeRecords {
+    #[expect(clippy::disallowed_methods, reason = "real storage supplies a thread too")]
+    fn run_in_parallel(&self, work: &(dyn Fn() + Sync)) {
+        std::thread::scope(|scope| {
+            scope.spawn(work);
+            work();
+        });
+    }
+
     fn snapshot(&self) -> Option<Arc<dyn Records>> {
         Some(Arc::new(Self { rows: Mutex::new(self.rows.lock().clone()), ..Self::default() }))
     }
@@ -58,9 +66,9 @@ impl Records for FakeRecords {
     fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> Result<(), RecordsError> {
         self.check()?;
         let rows: Vec<_> = self.rows.lock().clone().into_iter().collect();
-        for (nth, piece) in rows.chunks(3).enumerate().rev() {
+        for (nth, run) in rows.chunks(3).enumerate().rev() {
             let part = &mut parts[nth % parts.len()];
-            for (revision, Record { tombstone, bytes }) in piece {
+            for (revision, Record { tombstone, bytes }) in run {
                 if part(*revision, RawRecord { tombstone: *tombstone, bytes }).is_break() {
                     return Ok(());
                 }
@@ -185,8 +193,8 @@ impl Rig {
     pub(super) fn flush(&mut self, part: usize) {
         self.write();
         let flushed = self.written.len() * part / 8;
-        if let Some(upto) = self.written.drain(..flushed).next_back() {
-            self.store.evict_flushed(upto);
+        if let Some(last_flushed) = self.written.drain(..flushed).next_back() {
+            self.store.evict_flushed(last_flushed);
         }
         self.save_blocks(part);
     }
@@ -230,17 +238,23 @@ impl Rig {
         self.write();
         if count % 2 == 1 {
             let rows = self.removals.make_contiguous();
-            let run = rows.iter().position(|it| matches!(it, Removal::Finished(_)));
+            let run = rows.iter().position(|removal| matches!(removal, Removal::Finished(_)));
             let end = run.unwrap_or(rows.len());
-            rows[..end].sort_by_key(|it| match it {
+            rows[..end].sort_by_key(|removal| match removal {
                 Removal::Row(revision) => *revision,
-                Removal::Finished(_) => unreachable!("the run ends before it"),
+                Removal::Finished(_) => {
+                    unreachable!("a run of removals ends before a Finished marker")
+                }
             });
         }
         for _ in 0..count {
             match self.removals.pop_front() {
                 Some(Removal::Row(revision)) => {
-                    self.records.rows.lock().remove(&revision).expect("a row is dropped once");
+                    self.records
+                        .rows
+                        .lock()
+                        .remove(&revision)
+                        .expect("each record is removed only once");
                     let saving = self.saving.iter_mut().map(|(_, index)| index);
                     saving.chain(&mut self.saved).for_each(|index| index.removed.push(revision));
                 }
@@ -260,13 +274,13 @@ impl Rig {
         if let Some(saved) = &self.saved {
             let opened = Store::open_saved(records as _, self.compact, saved).unwrap();
             assert!(opened.is_some() || self.has_pruned_ahead, "the saved index is refused");
-            if let Some((of_saved, attached_too)) = opened {
+            if let Some((from_saved, saved_attachments)) = opened {
                 assert_eq!(
-                    (whole_index(&of_saved), &attached_too),
+                    (whole_index(&from_saved), &saved_attachments),
                     (whole_index(&store), &attached)
                 );
-                assert_eq!(of_saved.current_revision(), store.current_revision());
-                store = of_saved;
+                assert_eq!(from_saved.current_revision(), store.current_revision());
+                store = from_saved;
             }
         }
         assert!(attached.is_sorted_by(|a, b| a.key < b.key));

@@ -37,7 +37,7 @@ fn hashes_around_odd_compactions_are_those_of_etcd() {
     rig.compact(3);
     assert_eq!(hash(&rig, 3), expect(3_681_333_679, 2, 3), "the deletion counts as kept");
     let reader = rig.store.reader();
-    let current = reader.hash_now(&|| true).unwrap().expect("nothing cuts it short");
+    let current = reader.hash_now(&|| true).unwrap().expect("the hash is never cancelled");
     assert!(!current.has_live_keys, "so these two must not be held against each other");
     let kept: Vec<_> = reader.compaction_hashes().iter().map(|hash| hash.revision).collect();
     assert_eq!(kept, [2]);
@@ -57,7 +57,8 @@ fn keys_deleted_and_put_again_in_the_hashed_revision_keep_nothing() {
     rig.reset("a", "2");
     let hash = rig.store.reader().hash_kv(3).unwrap().0;
     assert_eq!(hash, KvHash { hash: 3_830_745_096, compact_revision: 2, revision: 3 });
-    let current = rig.store.reader().hash_now(&|| true).unwrap().expect("it is whole");
+    let current =
+        rig.store.reader().hash_now(&|| true).unwrap().expect("the hash is never cancelled");
     assert!(!current.has_live_keys, "the hash that is kept of a compaction there filters");
     rig.compact(3);
     let hash = rig.store.reader().hash_kv(3).unwrap().0;
@@ -72,7 +73,8 @@ fn a_key_deleted_and_put_twice_in_the_hashed_revision_keeps_nothing() {
     let delete = DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() };
     let puts = ["2", "3"].map(|value| Request::RequestPut(put("a", value)));
     rig.txn([Request::RequestDeleteRange(delete)].into_iter().chain(puts).collect()).unwrap();
-    let current = rig.store.reader().hash_now(&|| true).unwrap().expect("it is whole");
+    let current =
+        rig.store.reader().hash_now(&|| true).unwrap().expect("the hash is never cancelled");
     assert!(!current.has_live_keys);
 }
 
@@ -96,9 +98,9 @@ fn a_hash_that_is_given_up_is_neither_answered_nor_kept() {
     rig.txn((0..3000).map(|nth| Request::RequestPut(put(format!("{nth}"), "v"))).collect())
         .unwrap();
     let reader = rig.store.reader();
-    let asked = AtomicUsize::new(0);
-    let twice = || asked.fetch_add(1, Ordering::Relaxed) < 2;
-    assert_eq!(reader.hash_now(&twice), Ok(None));
+    let calls = AtomicUsize::new(0);
+    let continue_twice = || calls.fetch_add(1, Ordering::Relaxed) < 2;
+    assert_eq!(reader.hash_now(&continue_twice), Ok(None));
     assert_eq!(rig.store.compact(2).unwrap().run(&|| false), Ok(None));
     assert_eq!(reader.compaction_hashes(), []);
     assert!(rig.sweep(1).is_some(), "who was given up is not waited for");

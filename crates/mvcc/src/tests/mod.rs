@@ -1,14 +1,14 @@
 //! Compares the store with a model that keeps every revision.
 
 mod checks;
-mod edges;
-mod fake;
+mod edge_cases;
+pub(crate) mod fake;
 mod fuzz;
 mod hashes;
-mod issues;
 mod keys_only;
 mod model;
 mod partial_reads;
+mod regressions;
 mod replay;
 mod requests;
 mod saved;

@@ -17,7 +17,7 @@ use crate::{Error, KvHash, Revision};
 pub(super) type State = BTreeMap<Vec<u8>, KeyValue>;
 
 #[derive(Debug, Clone)]
-pub(super) struct Made {
+pub(super) struct Change {
     pub(super) revision: Revision,
     pub(super) key: Vec<u8>,
     pub(super) tombstone: bool,
@@ -28,9 +28,9 @@ pub(super) struct Made {
 pub(super) struct Model {
     /// The keys at each main revision. 0 and 1 are empty.
     pub(super) states: Vec<State>,
-    pub(super) made: Vec<Made>,
+    pub(super) changes: Vec<Change>,
     /// The records in the database of an etcd whose compactions are complete.
-    stored: Vec<Made>,
+    stored: Vec<Change>,
     pub(super) compact_revision: i64,
     pub(super) hashes: Vec<KvHash>,
     pub(super) granted: BTreeSet<i64>,
@@ -40,14 +40,14 @@ pub(super) struct Model {
 struct Run<'m> {
     model: &'m Model,
     state: State,
-    made: Vec<Made>,
+    changes: Vec<Change>,
 }
 
 impl Model {
     pub(super) fn new() -> Self {
         Self {
             states: vec![State::new(), State::new()],
-            made: Vec::new(),
+            changes: Vec::new(),
             stored: Vec::new(),
             compact_revision: -1,
             hashes: Vec::new(),
@@ -64,14 +64,14 @@ impl Model {
     }
 
     fn run(&self) -> Run<'_> {
-        Run { model: self, state: self.now().clone(), made: Vec::new() }
+        Run { model: self, state: self.now().clone(), changes: Vec::new() }
     }
 
-    fn commit(&mut self, state: State, made: Vec<Made>) {
-        if !made.is_empty() {
+    fn commit(&mut self, state: State, changes: Vec<Change>) {
+        if !changes.is_empty() {
             self.states.push(state);
-            self.stored.extend(made.iter().cloned());
-            self.made.extend(made);
+            self.stored.extend(changes.iter().cloned());
+            self.changes.extend(changes);
         }
     }
 
@@ -80,8 +80,8 @@ impl Model {
         let mut run = self.run();
         let reply = run.put(request)?;
         let state = run.state;
-        let made = run.made;
-        self.commit(state, made);
+        let change = run.changes;
+        self.commit(state, change);
         Ok(PutResponse { header: None, ..reply })
     }
 
@@ -89,8 +89,8 @@ impl Model {
         let mut run = self.run();
         let reply = run.delete_range(request);
         let state = run.state;
-        let made = run.made;
-        self.commit(state, made);
+        let change = run.changes;
+        self.commit(state, change);
         DeleteRangeResponse { header: None, ..reply }
     }
 
@@ -102,8 +102,8 @@ impl Model {
             run.delete_range(&DeleteRangeRequest { key, ..DeleteRangeRequest::default() });
         }
         let state = run.state;
-        let made = run.made;
-        self.commit(state, made);
+        let change = run.changes;
+        self.commit(state, change);
         self.granted.remove(&lease);
     }
 
@@ -113,8 +113,8 @@ impl Model {
         let mut run = self.run();
         let reply = run.txn(request)?;
         let state = run.state;
-        let made = run.made;
-        self.commit(state, made);
+        let change = run.changes;
+        self.commit(state, change);
         Ok(TxnResponse { header: None, ..reply })
     }
 
@@ -197,13 +197,14 @@ impl Model {
         }
         let keep = self.keep(revision, true);
         let hash = self.hash(revision, self.compact_revision, (!keep.is_empty()).then_some(&keep));
-        self.stored.retain(|made| made.revision.main > revision || keep.contains(&made.revision));
+        self.stored
+            .retain(|change| change.revision.main > revision || keep.contains(&change.revision));
         self.compact_revision = revision;
         Ok(hash)
     }
 
     pub(super) fn stored_revisions(&self) -> Vec<Revision> {
-        self.stored.iter().map(|made| made.revision).collect()
+        self.stored.iter().map(|change| change.revision).collect()
     }
 
     pub(super) fn keep_hash(&mut self, hash: KvHash) {
@@ -228,58 +229,59 @@ impl Model {
         let keep = self.keep(revision, false);
         // A key that this revision deletes does not count, even if the revision puts it again.
         let deleted = |key: &[u8]| {
-            let mut there = self.stored.iter().filter(|made| made.revision.main == revision);
-            there.any(|made| made.tombstone && made.key == key)
+            let mut at_revision =
+                self.stored.iter().filter(|change| change.revision.main == revision);
+            at_revision.any(|change| change.tombstone && change.key == key)
         };
-        let mut kept = self.stored.iter().filter(|made| keep.contains(&made.revision));
-        let filters = kept.any(|made| !deleted(&made.key));
+        let mut kept = self.stored.iter().filter(|change| keep.contains(&change.revision));
+        let filters = kept.any(|change| !deleted(&change.key));
         Ok(self.hash(revision, self.compact_revision, filters.then_some(&keep)))
     }
 
     /// The newest stored change of each key up to the revision. A tombstone counts only at this revision, and only if
     /// `tombstones` is set.
     fn keep(&self, revision: i64, tombstones: bool) -> BTreeSet<Revision> {
-        let mut newest: BTreeMap<&[u8], &Made> = BTreeMap::new();
-        for made in self.stored.iter().filter(|made| made.revision.main <= revision) {
-            newest.insert(&made.key, made);
+        let mut newest: BTreeMap<&[u8], &Change> = BTreeMap::new();
+        for change in self.stored.iter().filter(|change| change.revision.main <= revision) {
+            newest.insert(&change.key, change);
         }
         let kept = newest
             .values()
-            .filter(|made| !made.tombstone || (tombstones && made.revision.main == revision));
-        kept.map(|made| made.revision).collect()
+            .filter(|change| !change.tombstone || (tombstones && change.revision.main == revision));
+        kept.map(|change| change.revision).collect()
     }
 
     /// Hashes all records if `keep` is None.
     fn hash(&self, revision: i64, compacted: i64, keep: Option<&BTreeSet<Revision>>) -> KvHash {
         let mut hashed = b"key".to_vec();
-        for made in &self.stored {
-            let Revision { main, sub } = made.revision;
+        for change in &self.stored {
+            let Revision { main, sub } = change.revision;
             let skip = main > revision
-                || (main <= compacted && keep.is_some_and(|keep| !keep.contains(&made.revision)))
-                || (main == compacted && made.tombstone);
+                || (main <= compacted && keep.is_some_and(|keep| !keep.contains(&change.revision)))
+                || (main == compacted && change.tombstone);
             if skip {
                 continue;
             }
             hashed.extend(main.to_be_bytes());
             hashed.push(b'_');
             hashed.extend(sub.to_be_bytes());
-            hashed.extend(made.tombstone.then_some(b't'));
-            hashed.extend(&made.bytes);
+            hashed.extend(change.tombstone.then_some(b't'));
+            hashed.extend(&change.bytes);
         }
         KvHash { hash: crc32c::crc32c(&hashed), compact_revision: compacted, revision }
     }
 }
 
 impl Run<'_> {
-    fn seen(&self) -> i64 {
-        self.model.current() + i64::from(!self.made.is_empty())
+    fn visible_revision(&self) -> i64 {
+        self.model.current() + i64::from(!self.changes.is_empty())
     }
 
-    fn make(&mut self, kv: &KeyValue, tombstone: bool) {
-        let revision = Revision { main: self.model.current() + 1, sub: self.made.len() as i64 };
+    fn record_change(&mut self, kv: &KeyValue, tombstone: bool) {
+        let revision = Revision { main: self.model.current() + 1, sub: self.changes.len() as i64 };
         let key = kv.key.to_vec();
         let bytes = kv.encode_to_vec();
-        self.made.push(Made { revision, key, tombstone, bytes });
+        self.changes.push(Change { revision, key, tombstone, bytes });
     }
 
     fn put(&mut self, put: &PutRequest) -> Result<PutResponse, Error> {
@@ -298,21 +300,21 @@ impl Run<'_> {
             value: if put.ignore_value { kept.value } else { put.value.clone() },
             lease: if put.ignore_lease { kept.lease } else { put.lease },
         };
-        self.make(&kv, false);
+        self.record_change(&kv, false);
         self.state.insert(put.key.to_vec(), kv);
         Ok(PutResponse { header: header(main), prev_kv: prev.filter(|_| put.prev_kv) })
     }
 
     fn delete_range(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {
-        let gone = select(&self.state, &delete.key, &delete.range_end);
-        for kv in &gone {
-            self.make(&KeyValue { key: kv.key.clone(), ..KeyValue::default() }, true);
+        let removed = select(&self.state, &delete.key, &delete.range_end);
+        for kv in &removed {
+            self.record_change(&KeyValue { key: kv.key.clone(), ..KeyValue::default() }, true);
             self.state.remove(&kv.key[..]);
         }
         DeleteRangeResponse {
-            header: header(self.seen()),
-            deleted: gone.len() as i64,
-            prev_kvs: if delete.prev_kv { gone } else { Vec::new() },
+            header: header(self.visible_revision()),
+            deleted: removed.len() as i64,
+            prev_kvs: if delete.prev_kv { removed } else { Vec::new() },
         }
     }
 
@@ -320,18 +322,19 @@ impl Run<'_> {
         let (succeeded, ops) = self.model.branch(request);
         let mut responses = Vec::new();
         for op in ops {
-            let response = match op.request.as_ref().expect("checked") {
-                Request::RequestRange(range) => {
-                    let reply = range_in(&self.state, &self.model.states, range);
-                    let header = header(self.seen());
-                    Response::ResponseRange(RangeResponse { header, ..reply })
-                }
-                Request::RequestPut(put) => Response::ResponsePut(self.put(put)?),
-                Request::RequestDeleteRange(delete) => {
-                    Response::ResponseDeleteRange(self.delete_range(delete))
-                }
-                Request::RequestTxn(txn) => Response::ResponseTxn(self.txn(txn)?),
-            };
+            let response =
+                match op.request.as_ref().expect("empty operations were rejected earlier") {
+                    Request::RequestRange(range) => {
+                        let reply = range_in(&self.state, &self.model.states, range);
+                        let header = header(self.visible_revision());
+                        Response::ResponseRange(RangeResponse { header, ..reply })
+                    }
+                    Request::RequestPut(put) => Response::ResponsePut(self.put(put)?),
+                    Request::RequestDeleteRange(delete) => {
+                        Response::ResponseDeleteRange(self.delete_range(delete))
+                    }
+                    Request::RequestTxn(txn) => Response::ResponseTxn(self.txn(txn)?),
+                };
             responses.push(ResponseOp { response: Some(response) });
         }
         Ok(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })

@@ -48,7 +48,7 @@ fn only_one_key_a_count_or_a_page_of_the_current_revision_is_answered_at_once() 
     // In tests, `PAGE_MAX` is three keys.
     let reader = with_keys(10).store.reader();
     let three = RangeRequest { key: "000".into(), range_end: "003".into(), ..everything() };
-    for (request, is_quick) in [
+    for (request, is_small) in [
         (RangeRequest { key: "000".into(), revision: 5, ..RangeRequest::default() }, true),
         (RangeRequest { count_only: true, ..everything() }, true),
         (first(2), true),
@@ -58,7 +58,7 @@ fn only_one_key_a_count_or_a_page_of_the_current_revision_is_answered_at_once() 
         (RangeRequest { revision: 5, ..three }, false),
     ] {
         let response = reader.range_if_small(&request, usize::MAX).unwrap();
-        assert_eq!(response.is_some(), is_quick, "{request:?}");
+        assert_eq!(response.is_some(), is_small, "{request:?}");
     }
 }
 
@@ -66,8 +66,8 @@ fn only_one_key_a_count_or_a_page_of_the_current_revision_is_answered_at_once() 
 fn an_answer_with_too_many_bytes_is_not_given_at_once() {
     let reader = with_keys(2).store.reader();
     let bytes = bytes_of(&reader, &everything());
-    let is_given = |bytes_max| reader.range_if_small(&everything(), bytes_max).unwrap().is_some();
-    assert_eq!([bytes - 1, bytes, bytes + 1].map(is_given), [false, true, true]);
+    let is_served = |bytes_max| reader.range_if_small(&everything(), bytes_max).unwrap().is_some();
+    assert_eq!([bytes - 1, bytes, bytes + 1].map(is_served), [false, true, true]);
     let descending = RangeRequest { sort_order: SortOrder::Descend as i32, ..everything() };
     let (response, _) = reader.range_bounded(&descending, bytes - 1).unwrap();
     assert!(matches!(response, RangeResult::LargeUnordered), "{response:?}");
@@ -84,7 +84,8 @@ fn a_window_has_as_many_records_as_fit_and_at_least_one() {
         let mut keys = Vec::new();
         let mut all = Vec::new();
         for _ in expected {
-            let window = large.window(bytes_max, true).unwrap().expect("it may be scattered");
+            let window =
+                large.window(bytes_max, true).unwrap().expect("scattered records are allowed");
             let kvs = RangeResponse::decode(&*window.blocks.concat()).unwrap().kvs;
             keys.push(kvs.len());
             all.extend(kvs);
@@ -184,11 +185,11 @@ fn a_chunk_ends_early_when_it_has_more_than_twice_the_wanted_size() {
 fn a_hash_asks_once_for_1024_records_whether_it_is_still_wanted() {
     let mut rig = Rig::new();
     (0..2100).for_each(|_| rig.put("key", ""));
-    for (wanted, asked) in [(9, 3), (1, 2)] {
+    for (calls_allowed, expected_calls) in [(9, 3), (1, 2)] {
         let calls = Cell::new(0);
-        let goes_on = || calls.replace(calls.get() + 1) < wanted;
-        let hash = rig.store.reader().hash_kv_while(0, &goes_on).unwrap();
-        assert_eq!((hash.is_some(), calls.get()), (wanted > 3, asked));
+        let should_continue = || calls.replace(calls.get() + 1) < calls_allowed;
+        let hash = rig.store.reader().hash_kv_while(0, &should_continue).unwrap();
+        assert_eq!((hash.is_some(), calls.get()), (calls_allowed > 3, expected_calls));
     }
 }
 
@@ -200,9 +201,13 @@ impl Leases for Reading {
     fn lease_of(&self, _: &[u8]) -> i64 {
         if self.1.get().is_none() {
             let reader = self.0.clone();
-            let (tell, told) = mpsc::channel();
-            std::thread::spawn(move || tell.send(reader.key_count()));
-            self.1.set(Some(told.recv_timeout(Duration::from_secs(10)).expect("a reader waits")));
+            let (sender, receiver) = mpsc::channel();
+            std::thread::spawn(move || sender.send(reader.key_count()));
+            self.1.set(Some(
+                receiver
+                    .recv_timeout(Duration::from_secs(10))
+                    .expect("the writer does not block readers"),
+            ));
         }
         0
     }

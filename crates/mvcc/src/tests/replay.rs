@@ -11,14 +11,16 @@ use prost::Message;
 
 use super::fake::Rig;
 use super::model::Model;
-use super::requests::{Step, all, beginning, settle, settle_txn, step, use_one_key};
+use super::requests::{
+    Step, all, clamp_revisions, clamp_txn_revisions, initial_puts, step, use_one_key,
+};
 use crate::{Chunk, Error, HashJob, KvHash, RangeResult, Reader, ResponseMode, check};
 
 /// Decodes a reply into the generated message.
 pub(super) fn decoded<M: Message + Default>(reply: &impl Wire) -> M {
     let mut out = BytesMut::new();
     reply.write(&mut out);
-    M::decode(out).expect("a reply is a message")
+    M::decode(out).expect("the response decodes")
 }
 
 /// Number of bytes reserved before the keys of a chunk.
@@ -26,7 +28,7 @@ pub(super) const PREFIX: usize = 7;
 
 /// Decodes a chunk of a stream, without its header.
 pub(super) fn reply_of(chunk: &Chunk) -> RangeResponse {
-    let mut reply = RangeResponse::decode(&chunk.kvs[PREFIX..]).expect("fields of a message");
+    let mut reply = RangeResponse::decode(&chunk.kvs[PREFIX..]).expect("the chunk decodes");
     assert_eq!(reply.kvs.len(), chunk.keys);
     reply.more = chunk.more;
     reply.count = chunk.count;
@@ -47,8 +49,10 @@ impl Replay {
     fn step(&mut self, step: &Step) {
         let mut step = step.clone();
         match &mut step {
-            Step::Range(range) | Step::Stream(range, _) => settle(range, self.model.current()),
-            Step::Txn(txn) => settle_txn(txn, self.model.current()),
+            Step::Range(range) | Step::Stream(range, _) => {
+                clamp_revisions(range, self.model.current())
+            }
+            Step::Txn(txn) => clamp_txn_revisions(txn, self.model.current()),
             _ => {}
         }
         let rig = &mut self.rig;
@@ -66,8 +70,8 @@ impl Replay {
             Step::Txn(txn) => {
                 let reader = rig.store.reader();
                 let read_only = check::is_read_only(txn).then(|| {
-                    let at_once = reader.txn_if_small(txn, 100).transpose();
-                    at_once.unwrap_or_else(|| reader.txn_read_only(txn))
+                    let inline = reader.txn_if_small(txn, 100).transpose();
+                    inline.unwrap_or_else(|| reader.txn_read_only(txn))
                 });
                 let reply = rig.store.txn(txn, &mut rig.leases, ResponseMode::Full);
                 let reply = reply.map(|reply| decoded(&reply));
@@ -84,8 +88,8 @@ impl Replay {
                 let keys = rig.leases.attached.iter().filter(|(_, id)| *id == lease);
                 let mut keys: Vec<Bytes> = keys.map(|(key, _)| key.clone().into()).collect();
                 keys.reverse();
-                let gone = rig.store.delete_keys(&keys, &mut rig.leases);
-                assert_eq!(gone, keys.len() as i64);
+                let deleted = rig.store.delete_keys(&keys, &mut rig.leases);
+                assert_eq!(deleted, keys.len() as i64);
                 rig.leases.granted.remove(lease);
                 model.revoke(*lease);
             }
@@ -105,7 +109,7 @@ impl Replay {
                 let reply = rig.store.reader().range(range);
                 let reply = reply.map(|(reply, current)| {
                     assert_eq!(current, model.current());
-                    by_windows(&rig.store.reader(), range, &reply);
+                    check_windows(&rig.store.reader(), range, &reply);
                     decoded(&reply)
                 });
                 assert_eq!(reply, model.range(range));
@@ -122,21 +126,24 @@ impl Replay {
 
     fn compact(&mut self, below: i64) {
         let revision = self.model.current() - below;
-        let kept = self.rig.compact;
+        let compact_state = self.rig.compact;
         let complete = self.rig.store.compaction_is_complete();
         match self.rig.store.compact(revision) {
             Ok(job) => {
-                let hash = self.model.compact(revision).expect("the store compacted");
+                let hash = self
+                    .model
+                    .compact(revision)
+                    .expect("the model accepts what the store accepted");
                 self.jobs.push_back((job, hash, complete));
             }
-            Err(error) => assert_eq!(Err(error), self.model.compact(revision), "{kept:?}"),
+            Err(error) => assert_eq!(Err(error), self.model.compact(revision), "{compact_state:?}"),
         }
     }
 
     fn run_job(&mut self) {
-        if let Some((job, hash, wanted)) = self.jobs.pop_front() {
-            assert_eq!(job.run(&|| true).unwrap(), wanted.then_some(hash));
-            if wanted {
+        if let Some((job, hash, has_hash)) = self.jobs.pop_front() {
+            assert_eq!(job.run(&|| true).unwrap(), has_hash.then_some(hash));
+            if has_hash {
                 self.model.keep_hash(hash);
             }
         }
@@ -164,7 +171,7 @@ impl Replay {
             ended = chunk.final_revision;
         }
         assert_eq!(ended, Some(self.model.current()));
-        assert_eq!(sent, expected.expect("the stream began"));
+        assert_eq!(sent, expected.expect("the model accepts what the store accepted"));
     }
 
     fn events(&mut self, from: i64, until: i64) {
@@ -178,14 +185,15 @@ impl Replay {
         }
         reply.unwrap();
         let made =
-            self.model.made.iter().filter(|made| (from..until).contains(&made.revision.main));
+            self.model.changes.iter().filter(|made| (from..until).contains(&made.revision.main));
         let mut made: Vec<_> =
             made.map(|made| (made.revision, made.tombstone, made.bytes.clone())).collect();
         // At the compact revision, only the last change of each key is kept.
         let compact_revision = self.model.compact_revision;
-        let at_floor =
+        let at_compact_revision =
             seen.iter().filter(|(revision, ..)| revision.main == compact_revision).count();
-        if at_floor < made.iter().filter(|(revision, ..)| revision.main == compact_revision).count()
+        if at_compact_revision
+            < made.iter().filter(|(revision, ..)| revision.main == compact_revision).count()
         {
             made.retain(|(revision, ..)| {
                 revision.main != compact_revision || seen.iter().any(|(seen, ..)| seen == revision)
@@ -211,7 +219,7 @@ impl Replay {
     }
 
     /// Completes the compaction, and checks that storage holds exactly the records that should survive it.
-    fn settle(&mut self) {
+    fn finish_compaction(&mut self) {
         while !self.jobs.is_empty() {
             self.run_job();
         }
@@ -232,14 +240,14 @@ proptest! {
         one_key in prop::bool::weighted(0.3),
     ) {
         let mut replay = Replay::new();
-        for mut step in beginning().into_iter().chain(steps) {
+        for mut step in initial_puts().into_iter().chain(steps) {
             if one_key {
                 use_one_key(&mut step);
             }
             replay.step(&step);
         }
         replay.check_invariants();
-        replay.settle();
+        replay.finish_compaction();
         replay.check_invariants();
         replay.rig.reopen();
         replay.model.hashes.clear();
@@ -255,9 +263,9 @@ proptest! {
 }
 
 /// Checks that the windows of a response have the same bytes as the whole response, for any size of the windows.
-fn by_windows(reader: &Reader, request: &RangeRequest, plain: &RawRangeResponse) {
+fn check_windows(reader: &Reader, request: &RangeRequest, full_response: &RawRangeResponse) {
     let mut range = match reader.range_bounded(request, 0).unwrap().0 {
-        RangeResult::Complete(reply) => return assert_eq!(&reply, plain),
+        RangeResult::Complete(reply) => return assert_eq!(&reply, full_response),
         RangeResult::LargeUnordered => return,
         RangeResult::Large(range) => range,
     };
@@ -275,6 +283,6 @@ fn by_windows(reader: &Reader, request: &RangeRequest, plain: &RawRangeResponse)
     assert_eq!(sent.len(), range.bytes(), "the length was known before");
     range.head().write(&mut sent);
     let mut expected = BytesMut::new();
-    plain.write(&mut expected);
+    full_response.write(&mut expected);
     assert_eq!(sent, expected);
 }

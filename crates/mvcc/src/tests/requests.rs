@@ -61,7 +61,7 @@ fn range_end() -> impl Strategy<Value = Bytes> {
     ]
 }
 
-/// Generates a revision. [`settle`] later maps it into the store's range of revisions.
+/// Generates a revision. [`clamp_revisions`] later maps it into the store's range of revisions.
 fn revision() -> impl Strategy<Value = i64> {
     prop_oneof![6 => Just(0), 1 => -6..0i64, 6 => 1..1000i64]
 }
@@ -179,8 +179,8 @@ pub(super) fn all() -> (Bytes, Bytes) {
 }
 
 /// Maps the request's positive revisions into `1..=current + 1`.
-pub(super) fn settle(range: &mut RangeRequest, current: i64) {
-    let near = |revision: i64| if revision > 0 { 1 + revision % (current + 1) } else { revision };
+pub(super) fn clamp_revisions(range: &mut RangeRequest, current: i64) {
+    let clamp = |revision: i64| if revision > 0 { 1 + revision % (current + 1) } else { revision };
     for revision in [
         &mut range.revision,
         &mut range.min_mod_revision,
@@ -188,16 +188,16 @@ pub(super) fn settle(range: &mut RangeRequest, current: i64) {
         &mut range.min_create_revision,
         &mut range.max_create_revision,
     ] {
-        *revision = near(*revision);
+        *revision = clamp(*revision);
     }
 }
 
-/// [`settle`] for all ranges of a transaction.
-pub(super) fn settle_txn(txn: &mut TxnRequest, current: i64) {
+/// [`clamp_revisions`] for all ranges of a transaction.
+pub(super) fn clamp_txn_revisions(txn: &mut TxnRequest, current: i64) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
-            Some(Request::RequestRange(range)) => settle(range, current),
-            Some(Request::RequestTxn(txn)) => settle_txn(txn, current),
+            Some(Request::RequestRange(range)) => clamp_revisions(range, current),
+            Some(Request::RequestTxn(txn)) => clamp_txn_revisions(txn, current),
             _ => {}
         }
     }
@@ -224,7 +224,7 @@ pub(super) fn use_one_key(step: &mut Step) {
 }
 
 /// Returns a few initial puts, so that there is something to read.
-pub(super) fn beginning() -> Vec<Step> {
+pub(super) fn initial_puts() -> Vec<Step> {
     let put = |(nth, key): (usize, &&'static str)| {
         let lease = if nth % 4 == 0 { 1 } else { 0 };
         Step::Put(PutRequest { key: (*key).into(), lease, ..PutRequest::default() })

@@ -21,7 +21,7 @@ fn delete(rig: &mut Rig, key: &'static str) {
 }
 
 /// Returns a store with revisions 2 to 6: put `ab` with lease 7, put `ab` with lease 9, put `ac`, delete `ac`, put `b`.
-fn filled() -> Rig {
+fn sample_store() -> Rig {
     let mut rig = Rig::new();
     put(&mut rig, "ab", 7);
     put(&mut rig, "ab", 9);
@@ -52,13 +52,13 @@ fn a_block_has_the_bytes_that_the_format_names() {
         &[2, 0, 5, 0, 0],
         &[0, 1, b'b', 6, 0, 1, 0, 6],
     ];
-    assert_eq!(save(&filled(), 1000).blocks, [changes.concat()]);
+    assert_eq!(save(&sample_store(), 1000).blocks, [changes.concat()]);
 }
 
 #[test]
 fn a_key_stays_deleted_when_its_tombstone_came_and_went_after_the_save() {
     for block_bytes in [1, 20, 1000] {
-        let mut rig = filled();
+        let mut rig = sample_store();
         let mut saved = save(&rig, block_bytes);
         delete(&mut rig, "b");
         put(&mut rig, "c", 7);
@@ -74,7 +74,7 @@ fn a_key_stays_deleted_when_its_tombstone_came_and_went_after_the_save() {
 
 #[test]
 fn an_index_that_lacks_records_of_storage_is_not_used() {
-    let mut rig = filled();
+    let mut rig = sample_store();
     drop(rig.store.compact(6).unwrap());
     assert!(!rig.sweep(100).unwrap().dropped.is_empty());
     assert!(open(&rig, &save(&rig, 1000)).unwrap().is_none());
@@ -82,16 +82,16 @@ fn an_index_that_lacks_records_of_storage_is_not_used() {
 
 #[test]
 fn a_block_with_any_wrong_byte_causes_no_panic() {
-    let rig = filled();
+    let rig = sample_store();
     let mut saved = save(&rig, 20);
     let whole = saved.blocks.clone();
     let mut refused = 0;
     for (block, bytes) in whole.iter().enumerate() {
-        for (place, byte) in
-            (0..bytes.len()).flat_map(|place| [0, 1, 3, 0x7f, 0xff].map(|byte| (place, byte)))
+        for (offset, byte) in
+            (0..bytes.len()).flat_map(|offset| [0, 1, 3, 0x7f, 0xff].map(|byte| (offset, byte)))
         {
             saved.blocks.clone_from(&whole);
-            saved.blocks[block][place] = byte;
+            saved.blocks[block][offset] = byte;
             refused += usize::from(open(&rig, &saved).is_err());
         }
     }
@@ -113,7 +113,7 @@ fn sizes_from_index(store: &Store, stored: &[RecordSize]) -> Option<Vec<RecordSi
 
 #[test]
 fn the_index_has_the_sizes_of_stored_records_until_a_compaction_drops_one() {
-    let mut rig = filled();
+    let mut rig = sample_store();
     let before = stored_sizes(&rig);
     put(&mut rig, "a", 0);
     assert_eq!(sizes_from_index(&rig.store, &before).unwrap(), before);
@@ -123,20 +123,19 @@ fn the_index_has_the_sizes_of_stored_records_until_a_compaction_drops_one() {
     rig.remove(100);
     let after = stored_sizes(&rig);
     assert_eq!(sizes_from_index(&rig.store, &after).unwrap(), after);
-    rig.records.rows.lock().remove(&Revision::start_of(5)).expect("the tombstone");
+    rig.records.rows.lock().remove(&Revision::start_of(5)).expect("the tombstone is stored");
     assert_eq!(sizes_from_index(&rig.store, &after), None);
 }
 
 #[test]
 fn unusual_records_of_a_restore_have_their_stored_sizes() {
-    let rig = filled();
-    let with_a_revision =
-        Record { tombstone: true, bytes: Bytes::from_static(b"\x0a\x01b\x18\x07") };
+    let rig = sample_store();
+    let with_revision = Record { tombstone: true, bytes: Bytes::from_static(b"\x0a\x01b\x18\x07") };
     let empty = Record { tombstone: false, bytes: Bytes::new() };
     rig.records
         .rows
         .lock()
-        .extend([7, 900].map(Revision::start_of).into_iter().zip([with_a_revision, empty]));
+        .extend([7, 900].map(Revision::start_of).into_iter().zip([with_revision, empty]));
     let (store, _) = Store::open(Arc::clone(&rig.records) as _, rig.compact).unwrap();
     let stored = stored_sizes(&rig);
     assert_eq!(sizes_from_index(&store, &stored).unwrap(), stored);

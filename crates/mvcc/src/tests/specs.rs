@@ -68,6 +68,7 @@ impl Rig {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test needs concurrent readers")]
 fn readers_see_whole_transactions_while_the_writer_goes_on() {
     let mut rig = Rig::new();
     let reader = rig.store.reader();
@@ -122,8 +123,10 @@ fn sweeping_waits_for_a_reader_below_the_compact_revision_and_for_the_hash() {
     reader
         .events(4, 5, &mut |_, _| {
             seen += 1;
-            let sweep =
-                rig.store.sweep(100).expect("a reader at the compact revision needs nothing below");
+            let sweep = rig
+                .store
+                .sweep(100)
+                .expect("a reader at the compact revision does not block the sweep");
             assert_eq!(sweep.dropped, [Revision::start_of(2), Revision::start_of(3)]);
             ControlFlow::Continue(())
         })
@@ -179,8 +182,8 @@ fn a_raised_revision_is_hashed_and_seen_by_nobody() {
     rig.put("a", "1");
     rig.put("a", "2");
     rig.flush(8);
-    let raised = Record { tombstone: false, bytes: Bytes::new() };
-    rig.records.rows.lock().insert(Revision::start_of(103), raised);
+    let revision_bump = Record { tombstone: false, bytes: Bytes::new() };
+    rig.records.rows.lock().insert(Revision::start_of(103), revision_bump);
     rig.compact = CompactState { scheduled: Some(103), finished: None };
     rig.reopen();
     let reader = rig.store.reader();
@@ -223,9 +226,13 @@ fn an_etcd_is_compacted_below_a_revision_that_puts_what_it_deletes() {
     };
     rig.txn(vec![delete("a"), Request::RequestPut(put("a", "4")), delete("a")]).unwrap();
     let reader = rig.store.reader();
-    let floors: Vec<i64> =
+    let compact_revisions: Vec<i64> =
         (2..8).map(|revision| reader.safe_compact_revision(revision).unwrap()).collect();
-    assert_eq!(floors, [2, 3, 3, 3, 6, 7], "what is gone in the end is no matter, nor the future");
+    assert_eq!(
+        compact_revisions,
+        [2, 3, 3, 3, 6, 7],
+        "what is gone in the end is no matter, nor the future"
+    );
     drop(rig.store.compact(4).unwrap());
     assert_eq!(reader.safe_compact_revision(5), Err(Error::Compacted));
 }
@@ -237,11 +244,11 @@ fn write_that_nobody_waits_for_reads_no_old_record() {
     rig.flush(8);
     *rig.records.broken.lock() = true;
     let request = PutRequest { prev_kv: true, ..put("k", "2") };
-    let unwanted = rig.store.put(&request, &mut rig.leases, ResponseMode::Minimal);
-    assert_eq!(unwanted.unwrap().prev_kv, None);
+    let minimal = rig.store.put(&request, &mut rig.leases, ResponseMode::Minimal);
+    assert_eq!(minimal.unwrap().prev_kv, None);
     rig.flush(8);
-    let wanted = rig.store.put(&request, &mut rig.leases, ResponseMode::Full);
-    assert_eq!(wanted, Err(Error::Records(RecordsError("broken".to_owned()))));
+    let full = rig.store.put(&request, &mut rig.leases, ResponseMode::Full);
+    assert_eq!(full, Err(Error::Records(RecordsError("broken".to_owned()))));
 }
 
 #[test]
@@ -285,7 +292,7 @@ fn bytes_that_are_no_record_are_told_at_start() {
 }
 
 /// Returns the error from opening a store that contains only this record.
-fn said_of(revision: Revision, kv: &KeyValue) -> String {
+fn open_error(revision: Revision, kv: &KeyValue) -> String {
     let rig = Rig::new();
     let record = Record { tombstone: false, bytes: kv.encode_to_vec().into() };
     rig.records.rows.lock().insert(revision, record);
@@ -305,25 +312,28 @@ fn records_that_no_write_makes_are_told_at_start() {
         ..KeyValue::default()
     };
     let five = Revision::start_of(5);
-    assert_eq!(said_of(five, &put(3, 5, 2)), "opened at 5");
-    assert_eq!(said_of(five, &put(3, 5, 0)), "record 5/0 is a put without a version");
-    assert_eq!(said_of(five, &put(3, 5, -1)), "record 5/0 is a put without a version");
-    assert_eq!(said_of(five, &put(3, 6, 1)), "record 5/0 says it is of revision 6");
+    assert_eq!(open_error(five, &put(3, 5, 2)), "opened at 5");
+    assert_eq!(open_error(five, &put(3, 5, 0)), "record 5/0 is a put without a version");
+    assert_eq!(open_error(five, &put(3, 5, -1)), "record 5/0 is a put without a version");
+    assert_eq!(open_error(five, &put(3, 6, 1)), "record 5/0 says it is of revision 6");
     for (created, version) in [(0, 1), (-1, 1), (6, 1), (3, i64::MAX)] {
         let text = format!("began at revision {created} and has version {version}");
-        assert!(said_of(five, &put(created, 5, version)).ends_with(&text));
+        assert!(open_error(five, &put(created, 5, version)).ends_with(&text));
     }
     let last = Revision { main: Revision::MAIN_MAX, sub: Revision::SUB_MAX };
-    let reached = format!("opened at {}", last.main);
-    assert_eq!(said_of(last, &put(1, last.main, Revision::MAIN_MAX)), reached);
-    for beyond in [
+    let opened_message = format!("opened at {}", last.main);
+    assert_eq!(open_error(last, &put(1, last.main, Revision::MAIN_MAX)), opened_message);
+    for out_of_range in [
         Revision { main: last.main, sub: last.sub + 1 },
         Revision { main: 2, sub: i64::MAX - 1 },
         Revision { main: last.main + 1, sub: 0 },
         Revision { main: i64::MAX - 1, sub: 0 },
     ] {
-        let said = said_of(beyond, &put(1, beyond.main, 1));
-        assert!(said.ends_with("has a revision that is out of range"), "{beyond:?}: {said}");
+        let message = open_error(out_of_range, &put(1, out_of_range.main, 1));
+        assert!(
+            message.ends_with("has a revision that is out of range"),
+            "{out_of_range:?}: {message}"
+        );
     }
 }
 
@@ -335,7 +345,7 @@ fn a_compaction_at_a_revision_that_no_store_reaches_is_told_at_start() {
         {
             let compact = CompactState { scheduled, finished };
             let error = Store::open(Arc::clone(&Rig::new().records) as _, compact).err();
-            let error = error.expect("it is refused").to_string();
+            let error = error.expect("opening the store fails").to_string();
             assert!(error.contains(&compact_revision.to_string()), "{error}");
         }
     }
@@ -399,12 +409,12 @@ fn refused_transaction_changes_nothing() {
     rig.store
         .put(&PutRequest { lease: 1, ..put("k", "v") }, &mut rig.leases, ResponseMode::Full)
         .unwrap();
-    let kept = PutRequest { ignore_value: true, ..put("k", "") };
+    let ignoring_value = PutRequest { ignore_value: true, ..put("k", "") };
     let delete = DeleteRangeRequest { key: "k".into(), ..DeleteRangeRequest::default() };
     let reply = rig.txn(vec![
         Request::RequestPut(put("before", "x")),
         Request::RequestDeleteRange(delete),
-        Request::RequestPut(kept),
+        Request::RequestPut(ignoring_value),
     ]);
     assert_eq!(reply, Err(Error::KeptKeyDeleted));
     assert_eq!(rig.store.current_revision(), 2);
@@ -417,13 +427,13 @@ fn changes_and_events_are_handed_out_once_and_in_order() {
     let mut rig = Rig::new();
     rig.put("a", "1");
     rig.put("b", "2");
-    let named = |records: &[(Revision, Record)]| -> Vec<i64> {
+    let main_revisions = |records: &[(Revision, Record)]| -> Vec<i64> {
         records.iter().map(|(revision, _)| revision.main).collect()
     };
-    assert_eq!(named(&rig.store.take_events()), [2, 3]);
+    assert_eq!(main_revisions(&rig.store.take_events()), [2, 3]);
     rig.put("c", "3");
-    assert_eq!(named(&rig.store.take_changes().records), [2, 3, 4]);
-    assert_eq!(named(&rig.store.take_events()), [4]);
+    assert_eq!(main_revisions(&rig.store.take_changes().records), [2, 3, 4]);
+    assert_eq!(main_revisions(&rig.store.take_events()), [4]);
     drop(rig.store.compact(3).unwrap());
     let changes = rig.store.take_changes();
     assert_eq!((changes.records.len(), changes.scheduled), (0, Some(3)));

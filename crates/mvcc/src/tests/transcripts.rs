@@ -28,7 +28,7 @@ struct Player {
 }
 
 fn request<M: Message + Default>(bytes: &[u8]) -> M {
-    M::decode(bytes).expect("a recorded request")
+    M::decode(bytes).expect("a recorded request decodes")
 }
 
 fn with_header<M: Message + Default>(
@@ -171,7 +171,9 @@ impl Player {
 }
 
 fn bytes(hexadecimal: &str) -> Vec<u8> {
-    let digits = |at| u8::from_str_radix(&hexadecimal[at..at + 2], 16).expect("hexadecimal");
+    let digits = |at| {
+        u8::from_str_radix(&hexadecimal[at..at + 2], 16).expect("the transcript is hexadecimal")
+    };
     (0..hexadecimal.len()).step_by(2).map(digits).collect()
 }
 
@@ -179,12 +181,12 @@ fn check_transcript(transcript: &str) {
     let mut player = Player { rig: Rig::new() };
     for (number, line) in transcript.lines().enumerate() {
         let mut words = line.splitn(4, ' ');
-        let mut word = || words.next().expect("four words");
+        let mut word = || words.next().expect("each line has four words");
         let method = word();
-        let asked = bytes(word());
+        let request = bytes(word());
         let outcome = word();
         let expected = word();
-        let response = player.respond(method, &asked).map_err(|error| error.to_string());
+        let response = player.respond(method, &request).map_err(|error| error.to_string());
         let expected = match outcome {
             "ok" => Ok(bytes(expected)),
             _ => Err(expected.to_owned()),

@@ -73,9 +73,9 @@ impl StorageBackend for DeviceFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let began = Instant::now();
+        let started = Instant::now();
         self.file.read(offset, out)?;
-        self.device.reads.note(out.len(), began, Instant::now());
+        self.device.reads.note(out.len(), started, Instant::now());
         Ok(())
     }
 

@@ -30,9 +30,9 @@ impl ReadTimes {
         Self { since: Instant::now(), misses, score, cold_until, is_preloading }
     }
 
-    pub(crate) fn note(&self, bytes: usize, began: Instant, ended: Instant) {
+    pub(crate) fn note(&self, bytes: usize, started: Instant, ended: Instant) {
         let score = self.score.load(Relaxed);
-        if ended - began >= MISS + Duration::from_nanos(bytes as u64) {
+        if ended - started >= MISS + Duration::from_nanos(bytes as u64) {
             self.misses.fetch_add(1, Relaxed);
             self.score.store(COLD_SCORE.min(score + MISS_SCORE), Relaxed);
             if score + MISS_SCORE >= COLD_SCORE {

@@ -106,10 +106,10 @@ impl Writeback {
         let pauses_until = Instant::now() + PAUSING_MAX;
         pieces.pop();
         for piece in pieces {
-            let began = Instant::now();
+            let started = Instant::now();
             write(piece.span.start * BLOCK as u64..piece.span.end * BLOCK as u64)?;
-            let pause = self.pace().pause_after(&piece, began, Instant::now());
-            if began < pauses_until {
+            let pause = self.pace().pause_after(&piece, started, Instant::now());
+            if started < pauses_until {
                 std::thread::sleep(pause);
             }
         }
@@ -118,8 +118,8 @@ impl Writeback {
 }
 
 impl Pace {
-    fn pause_after(&mut self, piece: &Piece, began: Instant, now: Instant) -> Duration {
-        if now - began >= THROTTLED_PIECE {
+    fn pause_after(&mut self, piece: &Piece, started: Instant, now: Instant) -> Duration {
+        if now - started >= THROTTLED_PIECE {
             self.throttled_at = Some(now);
         }
         let is_recent = |event: Option<Instant>, time| event.is_some_and(|at| now - at < time);
@@ -130,7 +130,7 @@ impl Pace {
         } else {
             FAST_BLOCK * piece.blocks
         };
-        interval.saturating_sub(now - began)
+        interval.saturating_sub(now - started)
     }
 }
 
@@ -202,11 +202,11 @@ mod tests {
     #[test]
     fn long_pauses_need_a_throttled_disk_a_busy_log_and_a_store_that_keeps_up() {
         let piece = Piece { span: 0..64, runs: 32, blocks: 32 };
-        let began = Instant::now();
-        let now = began + THROTTLED_PIECE;
-        let mut pace = Pace { logged_at: Some(began), ..Pace::default() };
-        assert_eq!(pace.pause_after(&piece, began, began), 32 * FAST_BLOCK);
-        pace.pause_after(&piece, began, now);
+        let started = Instant::now();
+        let now = started + THROTTLED_PIECE;
+        let mut pace = Pace { logged_at: Some(started), ..Pace::default() };
+        assert_eq!(pace.pause_after(&piece, started, started), 32 * FAST_BLOCK);
+        pace.pause_after(&piece, started, now);
         assert_eq!(pace.pause_after(&piece, now, now), 32 * THROTTLED_RUN);
         assert_eq!(pace.pause_after(&piece, now + LOG_IDLE, now + LOG_IDLE), Duration::ZERO);
         pace.is_urgent = true;

@@ -54,8 +54,8 @@ pub(crate) enum SyncInterval {
 }
 
 impl SyncInterval {
-    pub(crate) const fn bytes(self, usual: usize) -> usize {
-        (usual / Self::Usual as usize).saturating_mul(self as usize)
+    pub(crate) const fn bytes(self, default_bytes: usize) -> usize {
+        (default_bytes / Self::Usual as usize).saturating_mul(self as usize)
     }
 }
 
@@ -279,8 +279,8 @@ impl PageChecker {
     }
 
     fn known_end(&self) -> u64 {
-        let summed = self.sums.read().unwrap_or_else(PoisonError::into_inner).len() as u64;
-        summed.max(self.unchanged.end())
+        let checksummed = self.sums.read().unwrap_or_else(PoisonError::into_inner).len() as u64;
+        checksummed.max(self.unchanged.end())
     }
 
     fn sum(&self, block: u64) -> u32 {
@@ -297,8 +297,8 @@ fn damaged(block: u64) -> io::Error {
 }
 
 fn set(sums: &[AtomicU32], block: u64, sum: u32) {
-    if let Some(place) = usize::try_from(block).ok().and_then(|block| sums.get(block)) {
-        place.store(sum, Ordering::Release);
+    if let Some(slot) = usize::try_from(block).ok().and_then(|block| sums.get(block)) {
+        slot.store(sum, Ordering::Release);
     }
 }
 
@@ -327,15 +327,15 @@ impl StorageBackend for ChecksummedBackend {
             return if page.matches(out) { Ok(()) } else { Err(damaged(block)) };
         }
         self.grow_to((offset + out.len() as u64).div_ceil(BLOCK as u64));
-        let mut bad = None;
+        let mut mismatch = None;
         for _ in 0..ATTEMPTS {
             self.read_medium(offset, out)?;
-            bad = self.first_mismatch(offset, out);
-            if bad.is_none() {
+            mismatch = self.first_mismatch(offset, out);
+            if mismatch.is_none() {
                 return Ok(());
             }
         }
-        Err(damaged(bad.unwrap_or_default()))
+        Err(damaged(mismatch.unwrap_or_default()))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

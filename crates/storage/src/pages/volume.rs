@@ -92,7 +92,7 @@ impl VolumeFile {
     pub(crate) fn drain_backlog(&self) -> io::Result<bool> {
         while self.has_backlog() {
             let mut state = self.state();
-            let operation = state.backlog.pop_front().expect("one caller at a time takes from it");
+            let operation = state.backlog.pop_front().expect("only one thread drains the backlog");
             let done = match &operation {
                 Operation::Write(offset, data) => self.write_now(&mut state, *offset, data),
                 Operation::SetLen(length) => self.file.set_len(*length),
@@ -131,6 +131,11 @@ impl VolumeFile {
         later: impl FnOnce() -> Operation,
     ) -> io::Result<()> {
         let mut state = self.state();
+        debug_assert_eq!(
+            self.has_backlog(),
+            !state.backlog.is_empty(),
+            "the flag tells readers whether there is a backlog"
+        );
         if state.backlog.is_empty() {
             match now(&mut state) {
                 Err(error) if is_full(&error) && self.keeps_backlog.load(Ordering::Acquire) => {}
@@ -162,9 +167,9 @@ impl VolumeFile {
         self.file.len().map(Some)
     }
 
-    /// Returns the number of bytes known to be free among the `taken` bytes allocated to the file. Blocks are counted
-    /// in groups of `run`, and a group that contains a used block counts as used.
-    pub(crate) fn free_bytes(&self, taken: u64, run: usize) -> u64 {
+    /// Returns the number of bytes known to be free among the `allocated` bytes of the file. Blocks are
+    /// counted in groups of `run`, and a group that contains a used block counts as used.
+    pub(crate) fn free_bytes(&self, allocated: u64, run: usize) -> u64 {
         let mut used = 0;
         let mut free = 0;
         for blocks in self.state().blocks.get(1..).unwrap_or_default().chunks(run) {
@@ -174,7 +179,7 @@ impl VolumeFile {
                 free += run;
             }
         }
-        taken.saturating_sub(((1 + used) * BLOCK) as u64).min((free * BLOCK) as u64)
+        allocated.saturating_sub(((1 + used) * BLOCK) as u64).min((free * BLOCK) as u64)
     }
 
     /// Passes runs of free blocks to `punch` until about `bytes` have been freed. `punch` returns the total freed so
@@ -204,9 +209,10 @@ impl VolumeFile {
                     _ => runs.push(bytes),
                 }
             }
-            if !runs.is_empty() {
-                let Some(so_far) = punch(&runs) else { break };
-                freed = so_far;
+            if let Some(lowest) = runs.first() {
+                assert!(lowest.start > 0, "the file's header never becomes a hole");
+                let Some(total_freed) = punch(&runs) else { break };
+                freed = total_freed;
                 for block in blocks.iter_mut().filter(|block| **block == BlockState::Free) {
                     *block = BlockState::Hole;
                 }
@@ -266,8 +272,8 @@ impl StorageBackend for VolumeFile {
             let from = offset.max(*start);
             let to = end.min(start + data.len() as u64);
             if from < to {
-                let within = |first: u64| (from - first) as usize..(to - first) as usize;
-                out[within(offset)].copy_from_slice(&data[within(*start)]);
+                let relative_to = |first: u64| (from - first) as usize..(to - first) as usize;
+                out[relative_to(offset)].copy_from_slice(&data[relative_to(*start)]);
             }
         }
         Ok(())

@@ -38,19 +38,19 @@ impl Batch {
     }
 
     fn put(&mut self, block: u64, bytes: &[u8]) {
-        let place = *self.offsets.entry(block).or_insert(self.bytes.len());
-        if place == self.bytes.len() {
+        let position = *self.offsets.entry(block).or_insert(self.bytes.len());
+        if position == self.bytes.len() {
             self.bytes.extend_from_slice(bytes);
         } else {
-            self.bytes[place..][..BLOCK].copy_from_slice(bytes);
+            self.bytes[position..][..BLOCK].copy_from_slice(bytes);
         }
     }
 
     fn write_to(&self, file: &dyn StorageBackend) -> io::Result<()> {
         let mut run = Vec::with_capacity(RUN_BYTES.min(self.bytes.len()));
         let mut blocks = self.offsets.iter().peekable();
-        while let Some((block, &place)) = blocks.next() {
-            run.extend_from_slice(&self.bytes[place..][..BLOCK]);
+        while let Some((block, &position)) = blocks.next() {
+            run.extend_from_slice(&self.bytes[position..][..BLOCK]);
             let is_contiguous = blocks.peek().is_some_and(|(next, _)| **next == block + 1);
             if !is_contiguous || run.len() == RUN_BYTES {
                 let end = (block + 1) * BLOCK as u64;
@@ -79,16 +79,17 @@ impl Batch {
     /// Overlays this batch's blocks onto `out`, which was read from the file at `offset`.
     fn overlay(&self, offset: u64, out: &mut [u8]) {
         let end = offset + out.len() as u64;
-        for (&block, &place) in
+        for (&block, &position) in
             self.offsets.range(offset / BLOCK as u64..end.div_ceil(BLOCK as u64))
         {
             let start = block * BLOCK as u64;
             let from = start.max(offset);
             let to = (start + BLOCK as u64).min(end);
-            let within =
-                |at: u64, base: u64| usize::try_from(at - base).expect("within the buffer");
-            let bytes = &self.bytes[place..][within(from, start)..within(to, start)];
-            out[within(from, offset)..within(to, offset)].copy_from_slice(bytes);
+            let relative = |at: u64, base: u64| {
+                usize::try_from(at - base).expect("an offset in the buffer fits into usize")
+            };
+            let bytes = &self.bytes[position..][relative(from, start)..relative(to, start)];
+            out[relative(from, offset)..relative(to, offset)].copy_from_slice(bytes);
         }
     }
 }
@@ -131,6 +132,7 @@ impl WriteBehind {
     fn start_write(&self, state: &mut State) -> io::Result<()> {
         wait_for_in_flight(state)?;
         let spare = std::mem::take(&mut state.spare);
+        assert!(spare.offsets.is_empty(), "a reused batch holds no stale blocks");
         let batch = Arc::new(std::mem::replace(&mut state.collected, spare));
         let thread_batch = Arc::clone(&batch);
         let file = Arc::clone(&self.file);
@@ -224,8 +226,8 @@ impl StorageBackend for WriteBehind {
 
     fn close(&self) -> io::Result<()> {
         // The file may be removed after this, so no thread may write to it any more.
-        let settled = self.unless_failed(wait_for_in_flight);
-        settled.and(self.file.close())
+        let drained = self.unless_failed(wait_for_in_flight);
+        drained.and(self.file.close())
     }
 
     locks_of!(file);
@@ -244,7 +246,7 @@ mod tests {
     const LENGTH: u64 = 64 * BLOCK as u64;
 
     /// Offset and length of each write.
-    type Notes = Arc<Mutex<Vec<(u64, usize)>>>;
+    type WriteLog = Arc<Mutex<Vec<(u64, usize)>>>;
 
     /// When the simulated disk becomes full.
     #[derive(Debug, Clone, Copy)]
@@ -256,13 +258,13 @@ mod tests {
 
     /// A backend that records its writes.
     #[derive(Debug)]
-    struct Noting {
+    struct RecordingFile {
         file: InMemoryBackend,
-        notes: Notes,
+        log: WriteLog,
         full: Full,
     }
 
-    impl StorageBackend for Noting {
+    impl StorageBackend for RecordingFile {
         fn len(&self) -> io::Result<u64> {
             self.file.len()
         }
@@ -283,10 +285,10 @@ mod tests {
         }
 
         fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-            let mut notes = self.notes.lock().unwrap();
-            notes.push((offset, data.len()));
+            let mut log = self.log.lock().unwrap();
+            log.push((offset, data.len()));
             match self.full {
-                Full::AfterWrites(writes) if notes.len() > writes => {
+                Full::AfterWrites(writes) if log.len() > writes => {
                     Err(io::ErrorKind::StorageFull.into())
                 }
                 _ => self.file.write(offset, data),
@@ -294,13 +296,13 @@ mod tests {
         }
     }
 
-    fn behind(full: Full) -> (WriteBehind, Notes) {
-        let notes = Notes::default();
-        let file = Noting { file: InMemoryBackend::new(), notes: Arc::clone(&notes), full };
+    fn behind(full: Full) -> (WriteBehind, WriteLog) {
+        let log = WriteLog::default();
+        let file = RecordingFile { file: InMemoryBackend::new(), log: Arc::clone(&log), full };
         let behind = WriteBehind::new(Box::new(file), PIECE);
         behind.set_len(LENGTH).unwrap();
-        notes.lock().unwrap().clear();
-        (behind, notes)
+        log.lock().unwrap().clear();
+        (behind, log)
     }
 
     #[test]
@@ -353,26 +355,26 @@ mod tests {
 
     #[test]
     fn pages_that_come_in_any_order_are_written_in_long_runs() {
-        let (behind, notes) = behind(Full::Never);
+        let (behind, log) = behind(Full::Never);
         for block in [3_u64, 1, 2, 9, 4, 1, 10] {
             behind.write(block * BLOCK as u64, &[block as u8; BLOCK]).unwrap();
         }
-        assert!(notes.lock().unwrap().is_empty());
+        assert!(log.lock().unwrap().is_empty());
         behind.sync_data().unwrap();
         let run = |first: u64, blocks| (first * BLOCK as u64, blocks * BLOCK);
-        assert_eq!(*notes.lock().unwrap(), [run(1, 4), run(9, 2)]);
+        assert_eq!(*log.lock().unwrap(), [run(1, 4), run(9, 2)]);
     }
 
     #[test]
     fn a_disk_that_is_full_behind_is_told_with_the_next_piece_and_for_good() {
         for full in [Full::AfterWrites(1), Full::AtASync] {
-            let (behind, notes) = behind(full);
+            let (behind, log) = behind(full);
             let pieces = |pieces: usize| {
                 let mut blocks = 0..(pieces * PIECE / BLOCK) as u64;
                 blocks.try_for_each(|block| behind.write(block * BLOCK as u64, &[1; BLOCK]))
             };
-            let began = pieces(2);
-            let writes = notes.lock().unwrap().len();
+            let first_writes = pieces(2);
+            let writes = log.lock().unwrap().len();
             let after = [
                 behind.sync_data(),
                 behind.sync_data(),
@@ -380,11 +382,11 @@ mod tests {
                 behind.read(0, &mut [0; BLOCK]),
                 behind.set_len(0),
             ];
-            assert!(began.is_ok() || matches!(full, Full::AtASync), "{began:?}");
+            assert!(first_writes.is_ok() || matches!(full, Full::AtASync), "{first_writes:?}");
             for result in after {
                 assert_eq!(result.unwrap_err().kind(), io::ErrorKind::StorageFull);
             }
-            assert!(notes.lock().unwrap().len() <= writes + 1, "nothing is tried any more");
+            assert!(log.lock().unwrap().len() <= writes + 1, "nothing is tried any more");
         }
     }
 }

@@ -133,7 +133,7 @@ impl Storage {
             _copy_lock: copy_lock,
         };
         let other = self.writer().journal.replace(Journal::default());
-        assert!(other.is_none(), "there is one copy at a time");
+        assert!(other.is_none(), "only one defragmentation runs at a time");
         Ok(copy)
     }
 
@@ -177,12 +177,12 @@ impl Storage {
             .space()
             .map_err(|error| view.guard().nonfatal_io("ask for the free space", error))?;
         let (rows, pages) = view.rows_and_pages();
-        let whole = pages.after_defragment(rows) + EMPTY_COPY_BYTES;
-        let remaining =
-            whole.saturating_sub((whole as f64 * copied as f64 / rows.max(1) as f64) as u64);
-        let left = space::free_after_copy(&space, whole);
+        let copy_bytes = pages.after_defragment(rows) + EMPTY_COPY_BYTES;
+        let remaining = copy_bytes
+            .saturating_sub((copy_bytes as f64 * copied as f64 / rows.max(1) as f64) as u64);
+        let left = space::free_after_copy(&space, copy_bytes);
         // Allow for pages in the copy's write buffer and for the inaccuracy of the estimate.
-        let more = remaining / 8 + whole.min(self.options.cache_bytes as u64 / 2);
+        let more = remaining / 8 + copy_bytes.min(self.options.cache_bytes as u64 / 2);
         // The space reserved by the margin file is not available to the copy.
         let needed = remaining + more + left.max(self.medium.reserved());
         Ok(CopySpace { needed, available: space.available })
@@ -249,12 +249,15 @@ impl Defragmentation<'_> {
                 with_sync_interval(SyncInterval::Long, || {
                     self.copy(view, &journal, &slice, Durability::Buffered)
                 })?;
-                next.map(|next| next.join().expect("a damaged file is an error")).transpose()
+                next.map(|next| {
+                    next.join().expect("the reader returns errors instead of panicking")
+                })
+                .transpose()
             })?;
             let Some(next) = next else { return Ok(is_full) };
             slice = next;
         }
-        unreachable!("no slice follows the last one")
+        unreachable!("the last batch starts no read-ahead")
     }
 
     /// Number of records in the copy.
@@ -288,6 +291,14 @@ impl Defragmentation<'_> {
             return Err(guard.damaged("a copy does not hold as many rows as the file"));
         }
         assert_eq!(self.state.applied, writer.state.applied, "the copy has the last commit");
+        debug_assert_eq!(
+            self.state.conf_state, writer.state.conf_state,
+            "the copy has the latest membership"
+        );
+        assert!(
+            writer.state.index.saving.is_none(),
+            "no index is being saved during a defragmentation"
+        );
         if self.state.pages.overdue_bytes(self.state.all_row_bytes()) > 0 {
             self.state.pages = PageCount::new(self.file.count_pages()?, self.state.all_row_bytes());
         }
@@ -307,7 +318,7 @@ impl Defragmentation<'_> {
         for _ in 0..SYNCS_MAX {
             let state = self.state.clone();
             let written = self.file.guard.run(|| {
-                self.file.write(Durability::Checkpoint, |writing| put_state(writing, &state))
+                self.file.write(Durability::Checkpoint, |write_txn| put_state(write_txn, &state))
             });
             written.map_err(mark_usable)?;
             let mut steps = 0;
@@ -362,13 +373,13 @@ impl Defragmentation<'_> {
         let is_due = file.has_paced_writeback() && self.buffered_bytes >= bytes_max;
         let durability = if is_due { Durability::Checkpoint } else { durability };
         let written = file.guard.run(|| {
-            file.write(durability, |writing| {
-                remove_records(writing, &mut state, &removed)?;
-                append_records(writing, &mut state, slice.records())?;
+            file.write(durability, |write_txn| {
+                remove_records(write_txn, &mut state, &removed)?;
+                append_records(write_txn, &mut state, slice.records())?;
                 let rows =
                     rows.iter().map(|(table, key, value)| (*table, &**key, value.as_deref()));
-                change_rows(writing, &mut state, rows)?;
-                put_state(writing, &state)
+                change_rows(write_txn, &mut state, rows)?;
+                put_state(write_txn, &state)
             })
         });
         written.map_err(mark_usable)?;
@@ -417,8 +428,8 @@ impl RecordBatch {
     }
 
     fn records(&self) -> impl Iterator<Item = (Revision, NewRecord<'_>)> {
-        self.spans.iter().map(|(at, is_tombstone, place)| {
-            (*at, NewRecord::Plain { tombstone: *is_tombstone, bytes: &self.bytes[place.clone()] })
+        self.spans.iter().map(|(at, is_tombstone, range)| {
+            (*at, NewRecord::Plain { tombstone: *is_tombstone, bytes: &self.bytes[range.clone()] })
         })
     }
 }

@@ -24,6 +24,7 @@ use crate::{
     medium::{DiskSpace, FileMedium, Medium},
     page_count::{PageCount, dense_bytes},
     pages::{SyncInterval, with_sync_interval},
+    parallel::run_on_two_threads,
     read_only::ReadOnlyMedium,
     removal::remove_records,
     replace::locate_store,
@@ -150,7 +151,7 @@ impl Storage {
             discarded.map_err(|error| guard.io("remove an unfinished copy of it", error))?;
         }
         let view = file.view(state.clone())?;
-        let boot = OpenedState {
+        let opened_state = OpenedState {
             created,
             applied: state.applied,
             conf_state: state.conf_state.clone(),
@@ -169,7 +170,7 @@ impl Storage {
         // The checksums apply only to this file, not to a later copy.
         let options = Options { checksums: None, ..options };
         let space = Mutex::new(DiskSpace { available: u64::MAX, used: 0, total: u64::MAX });
-        Ok((Self { medium, options, copying: Mutex::default(), view, writer, space }, boot))
+        Ok((Self { medium, options, copying: Mutex::default(), view, writer, space }, opened_state))
     }
 
     /// The options with which the file was opened.
@@ -232,36 +233,42 @@ impl Storage {
             state.conf_state = Some(conf_state.clone());
         }
         let write = || {
-            file.write(durability, |writing| {
+            file.write(durability, |write_txn| {
                 if !commit.records.is_empty() {
-                    append_records(writing, &mut state, records)?;
+                    append_records(write_txn, &mut state, records)?;
                 }
                 let peak_bytes = state.record_bytes;
                 if !commit.removed.is_empty() {
-                    remove_records(writing, &mut state, &commit.removed)?;
+                    remove_records(write_txn, &mut state, &commit.removed)?;
                 }
                 let changed =
                     (peak_bytes - writer.state.record_bytes) + (peak_bytes - state.record_bytes);
                 state.index.record_commit(
-                    writing,
+                    write_txn,
                     commit.records.len(),
                     &commit.removed,
                     changed,
                 )?;
                 let rows = commit.rows.iter();
                 let rows = rows.map(|(table, key, value)| (*table, &**key, value.as_deref()));
-                change_rows(writing, &mut state, rows)?;
+                change_rows(write_txn, &mut state, rows)?;
                 state.pages.changed += changed + state.row_bytes.abs_diff(writer.state.row_bytes);
                 if writer.format < FORMAT_VERSION {
-                    put_format(writing)?;
+                    put_format(write_txn)?;
                 }
                 hit(Failpoint::CommitBeforePreCommitHook);
-                put_state(writing, &state)?;
+                put_state(write_txn, &state)?;
                 hit(Failpoint::CommitAfterPreCommitHook);
                 Ok(())
             })
         };
         with_sync_interval(self.sync_interval_for(commit), || file.guard.run(write))?;
+        let unremoved = writer.state.counts.records + commit.records.len() as u64;
+        let remaining_min = unremoved.saturating_sub(commit.removed.len() as u64);
+        assert!(
+            (remaining_min..=unremoved).contains(&state.counts.records),
+            "a commit adds all its records, and removes only those that it lists"
+        );
         writer.committed(state, bytes, durability);
         writer.last = commit.records.last().map(|(revision, _)| *revision).or(writer.last);
         if let Some(journal) = &mut writer.journal {
@@ -329,13 +336,13 @@ impl Storage {
 
     /// Reads about `bytes_max` of the file sequentially to warm the page cache, without blocking other work. Returns
     /// the number of bytes read. An error just ends the preload, because the file may shrink at any time.
-    pub fn preload(&self, bytes_max: u64, goes_on: impl Fn() -> bool) -> u64 {
+    pub fn preload(&self, bytes_max: u64, should_continue: impl Fn() -> bool) -> u64 {
         let Some(device) = self.medium.device() else { return 0 };
         let mut offset = 0;
         let mut bytes = 0;
         let mut buffer = vec![0; PRELOAD_BYTES];
         device.reads.is_preloading.store(true, Ordering::Relaxed);
-        while bytes < bytes_max && goes_on() {
+        while bytes < bytes_max && should_continue() {
             match self.view().preload(offset, &mut buffer) {
                 Ok(read) if !read.is_empty() => {
                     (offset, bytes) = (read.end, bytes + read.end - read.start)
@@ -412,13 +419,13 @@ impl Storage {
     /// [`Error::Stopped`].
     pub fn sizes(&self) -> Result<Sizes> {
         self.check()?;
-        let taken = self.space().used;
+        let allocated = self.space().used;
         let view = self.view();
         let (rows, pages) = view.rows_and_pages();
         let live_bytes = pages.in_use(rows) + EMPTY_BYTES;
         Ok(Sizes {
             // What was just committed may not be in the file yet.
-            file_bytes: taken.max(live_bytes),
+            file_bytes: allocated.max(live_bytes),
             live_bytes,
             copy_bytes: pages.after_defragment(rows) + EMPTY_BYTES,
             row_bytes: live_bytes.min(dense_bytes(rows) + EMPTY_BYTES),
@@ -496,7 +503,8 @@ impl Drop for Storage {
 impl Writer {
     /// Called after a commit that added at most `bytes`.
     fn committed(&mut self, state: FileState, bytes: u64, durability: Durability) {
-        assert!(state.applied >= self.state.applied, "the file never goes back in the log");
+        assert!(state.applied >= self.state.applied, "the applied index never decreases");
+        debug_assert!(self.format <= FORMAT_VERSION, "a file of a newer format is never written");
         self.format = FORMAT_VERSION;
         self.state = state;
         self.buffered_bytes = match durability {
@@ -507,19 +515,21 @@ impl Writer {
 
     /// Takes the journal of changes that a running defragmentation has yet to copy.
     pub(crate) fn take_journal(&mut self) -> Journal {
-        self.journal.as_mut().map(std::mem::take).unwrap_or_default()
+        std::mem::take(
+            self.journal.as_mut().expect("commits are journaled during a defragmentation"),
+        )
     }
 
     fn check_order(&self, guard: &ErrorGuard, commit: &Commit) -> Result<()> {
         let refuse =
             |what, next, last| Err(Error::OutOfOrder { file: guard.file(), what, next, last });
-        let place = |applied: Applied| Revision {
+        let as_revision = |applied: Applied| Revision {
             main: i64::try_from(applied.index).unwrap_or(i64::MAX),
             sub: i64::try_from(applied.term).unwrap_or(i64::MAX),
         };
         let applied = self.state.applied;
         if commit.applied.index < applied.index || commit.applied.term < applied.term {
-            return refuse("applied index", place(commit.applied), place(applied));
+            return refuse("applied index", as_revision(commit.applied), as_revision(applied));
         }
         let mut last = self.last.unwrap_or(Revision { main: 0, sub: -1 });
         for (revision, _) in &commit.records {
@@ -580,5 +590,9 @@ impl Records for Storage {
 
     fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> std::result::Result<(), RecordsError> {
         Records::scan_all(&*self.view(), parts)
+    }
+
+    fn run_in_parallel(&self, work: &(dyn Fn() + Sync)) {
+        run_on_two_threads(work);
     }
 }

@@ -107,9 +107,16 @@ impl IndexWriter<'_> {
     /// As [`Storage::commit`].
     pub fn add(&mut self, blocks: &[Vec<u8>]) -> Result<()> {
         let bytes = blocks.iter().map(|block| 2 * block.len() as u64).sum();
-        self.commit(&mut self.storage.writer(), bytes, Durability::Buffered, |write_txn, index| {
+        let writer = &mut self.storage.writer();
+        let IndexState { rows, saving, .. } = &writer.state.index;
+        assert_eq!(
+            saving.as_ref().map(|saving| saving.blocks.end),
+            Some(rows[RowKind::Block as usize].end),
+            "the blocks of the index being saved are the last ones in the table"
+        );
+        self.commit(writer, bytes, Durability::Buffered, |write_txn, index| {
             blocks.iter().try_for_each(|block| index.append(write_txn, RowKind::Block, block))?;
-            let saving = index.saving.as_mut().expect("an index was begun");
+            let saving = index.saving.as_mut().expect("begin was called first");
             saving.blocks.end += blocks.len() as u64;
             Ok(())
         })
@@ -121,7 +128,7 @@ impl IndexWriter<'_> {
     /// As [`Storage::commit`].
     pub fn finish(&mut self) -> Result<()> {
         self.commit(&mut self.storage.writer(), 0, Durability::Buffered, |_, index| {
-            index.saved = Some(index.saving.take().expect("an index was begun"));
+            index.saved = Some(index.saving.take().expect("begin was called first"));
             Ok(())
         })
     }

@@ -86,15 +86,15 @@ pub(crate) fn check(
     commit: &Commit,
     durability: Durability,
 ) -> Result<u64> {
-    let adds = commit
+    let added_bytes = commit
         .records
         .iter()
         .map(|(_, record)| record_bytes(record.bytes.len()))
         .sum::<u64>()
         + commit.rows.iter().map(|(_, key, value)| row_bytes(key, value.as_deref())).sum::<u64>();
-    let margin = if adds == 0 { Margin::None } else { commit.margin };
-    let removes = (commit.removed.len() as u64 * PAGE_BYTES).min(writer.state.record_bytes);
-    let cost = COMMIT_BYTES + adds + removes;
+    let margin = if added_bytes == 0 { Margin::None } else { commit.margin };
+    let removed_bytes = (commit.removed.len() as u64 * PAGE_BYTES).min(writer.state.record_bytes);
+    let cost = COMMIT_BYTES + added_bytes + removed_bytes;
     let reserved = if margin == Margin::Data { commit.reserved_bytes } else { 0 };
     if !fits(storage, writer, cost + reserved, margin, durability)? {
         return Err(Error::NoSpace { file: writer.file.guard.file(), usable: true });
@@ -133,7 +133,7 @@ pub(crate) fn spare_bytes(
     let space = storage.space();
     // A checkpoint also writes redb's allocator state, which takes a few bits per page.
     let allocator = if durability == Durability::Checkpoint { space.used / 4096 } else { 0 };
-    let need = margin.bytes(&space) + unwritten + allocator;
+    let required = margin.bytes(&space) + unwritten + allocator;
     let mut pages = if is_short { manager.free_pages(1)? } else { 0 };
     if pages > 0 && margin != Margin::None && !manager.writer.space.has_holes {
         // Large records cannot use scattered pages and would consume the margin instead. Count such pages only while
@@ -143,7 +143,7 @@ pub(crate) fn spare_bytes(
             pages = runs;
         }
     }
-    Ok(space.available.saturating_add(pages).checked_sub(need))
+    Ok(space.available.saturating_add(pages).checked_sub(required))
 }
 
 /// Moves disk blocks between the database's files and the free space of the volume.
@@ -172,10 +172,10 @@ impl SpaceManager<'_> {
             let state = &self.writer.state;
             let known = self.free_pages(1)?;
             let unused = space.used.saturating_sub(state.pages.in_use(state.all_row_bytes()));
-            let credit =
+            let usable_pages =
                 if self.writer.space.has_holes { known } else { self.free_pages(RUN_PAGES)? };
             // The WAL needs space too, so release large amounts of free pages before a commit runs short.
-            if space.available + credit < wanted + margin.bytes(&space)
+            if space.available + usable_pages < wanted + margin.bytes(&space)
                 || unused > full_margin + known
             {
                 self.find_free_pages()?;
@@ -195,11 +195,12 @@ impl SpaceManager<'_> {
         let medium = &self.storage.medium;
         let refused = &mut self.writer.space.refused_bytes;
         let wanted = if available < 2 * full_margin { full_margin / 2 } else { full_margin };
-        let is_off = |bytes: u64| bytes.abs_diff(wanted) > full_margin / 16;
-        if is_off(reserved) && (wanted < reserved || available >= full_margin && wanted != *refused)
+        let differs = |bytes: u64| bytes.abs_diff(wanted) > full_margin / 16;
+        if differs(reserved)
+            && (wanted < reserved || available >= full_margin && wanted != *refused)
         {
             medium.reserve(wanted);
-            *refused = if is_off(medium.reserved()) { wanted } else { 0 };
+            *refused = if differs(medium.reserved()) { wanted } else { 0 };
         }
     }
 
@@ -287,8 +288,8 @@ impl SpaceManager<'_> {
 
     fn find_free_pages(&mut self) -> Result<()> {
         if let Some(end) = self.file()?.find_free_blocks().map_err(|error| self.failed(error))? {
-            let beyond = end..end + PAGE_BYTES;
-            self.writer.space.has_holes = self.storage.medium.punch_holes(&[beyond]).is_ok();
+            let past_end = end..end + PAGE_BYTES;
+            self.writer.space.has_holes = self.storage.medium.punch_holes(&[past_end]).is_ok();
         }
         Ok(())
     }
@@ -301,12 +302,12 @@ impl SpaceManager<'_> {
         }
         let storage = self.storage;
         let before = self.storage.space().used;
-        let given = self.file()?.release_free_blocks(bytes, |runs| {
+        let released = self.file()?.release_free_blocks(bytes, |runs| {
             runs.iter().for_each(|run| self.writer.file.pages.invalidate(run));
             self.writer.space.has_holes = storage.medium.punch_holes(runs).is_ok();
             self.writer.space.has_holes.then(|| before.saturating_sub(storage.space().used))
         });
-        given.map(|()| self.writer.space.has_holes).map_err(|error| self.failed(error))
+        released.map(|()| self.writer.space.has_holes).map_err(|error| self.failed(error))
     }
 }
 
@@ -321,8 +322,8 @@ fn write_behind_bytes(storage: &Storage, writer: &Writer) -> u64 {
 /// briefly. A small copy may use most of the margin, because it finishes quickly and defragmentation is the way to
 /// regain space on a full volume.
 pub(crate) fn free_after_copy(space: &DiskSpace, bytes: u64) -> u64 {
-    let most = FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_DIVISOR);
-    most.min(bytes + Margin::Deletions.bytes(space))
+    let max = FREE_AFTER_COPY_BYTES.min(space.total / FREE_AFTER_COPY_DIVISOR);
+    max.min(bytes + Margin::Deletions.bytes(space))
 }
 
 /// Returns an upper bound on the file space for a record of this length. The [`parts`] of a large record occupy whole
@@ -339,8 +340,8 @@ pub fn record_bytes(length: usize) -> u64 {
             pages += (part + parts::PART_HEAD_BYTES).next_power_of_two() as u64;
         }
     }
-    let in_a_page = ((PAGE_BYTES - PAGE_HEAD_BYTES) / bytes).max(1);
-    let shared = PAGE_BYTES.div_ceil(in_a_page);
+    let records_per_page = ((PAGE_BYTES - PAGE_HEAD_BYTES) / bytes).max(1);
+    let shared = PAGE_BYTES.div_ceil(records_per_page);
     pages + pages / FRAGMENTATION_DIVISOR + shared + shared.div_ceil(BRANCH_DIVISOR)
 }
 

@@ -11,7 +11,7 @@ use crate::trees::{self, BLOCK};
 use crate::{Commit, Durability, Margin, Options};
 
 /// Returns a file on a full disk whose backlog holds a write, a sync, a length change and another write.
-fn waiting() -> (File, VolumeFile) {
+fn file_with_backlog() -> (File, VolumeFile) {
     let file = File::from_bytes(vec![1; 6]);
     let volume = VolumeFile::new(Arc::new(file.clone()), true);
     file.get().fails = Some(("w", StorageFull));
@@ -22,33 +22,31 @@ fn waiting() -> (File, VolumeFile) {
 
 #[test]
 fn waiting_writes_are_read_and_later_reach_the_file_in_their_order() {
-    let (file, volume) = waiting();
-    let wanted = [1, 1, 2, 3, 4, 1, 0, 5, 6, 0];
+    let (file, volume) = file_with_backlog();
+    let expected = [1, 1, 2, 3, 4, 1, 0, 5, 6, 0];
     assert_eq!((volume.len().unwrap(), volume.backlog()), (10, (4, PAGE)));
-    for (offset, wanted) in (0..).zip(wanted.windows(3)) {
+    for (offset, expected) in (0..).zip(expected.windows(3)) {
         let mut read = [9; 3];
         volume.read(offset, &mut read).unwrap();
-        assert_eq!(read, wanted);
+        assert_eq!(read, expected);
     }
     assert!(!volume.drain_backlog().unwrap());
     file.get().fails = None;
     assert!(volume.drain_backlog().unwrap() && !volume.has_backlog());
     assert_eq!(file.take_steps(), "wslw");
-    assert_eq!(file.get().bytes, wanted);
+    assert_eq!(file.get().bytes, expected);
 }
 
 #[test]
 fn only_a_write_that_lacks_space_is_repeated() {
     for fails in [("s", StorageFull), ("w", Other)] {
-        let (file, volume) = waiting();
+        let (file, volume) = file_with_backlog();
         file.get().fails = Some(fails);
         assert!(volume.drain_backlog().is_err());
     }
-    for (outlasts_full_disk, error) in [(true, Other), (true, FileTooLarge), (false, StorageFull)] {
+    for (survives_full_disk, error) in [(true, Other), (true, FileTooLarge), (false, StorageFull)] {
         let disk = Disk::default();
-        let storage = disk
-            .open_with(Options { survives_full_disk: outlasts_full_disk, ..Options::default() })
-            .unwrap();
+        let storage = disk.open_with(Options { survives_full_disk, ..Options::default() }).unwrap();
         disk.file().get().fails = Some(("w", error));
         assert!(storage.commit(&adding(0..1, 1), Durability::Checkpoint).is_err());
         assert_eq!(
@@ -81,7 +79,7 @@ fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_h
     let (disk, storage) = filled(80, 990);
     let file = disk.file();
     let volume = storage.writer().file.pages.medium().unwrap();
-    let give_back = |bytes| {
+    let release = |bytes| {
         let mut blocks = Vec::new();
         let punch = |runs: &[std::ops::Range<u64>]| {
             blocks.extend(runs.iter().flat_map(|run| run.start / PAGE..run.end / PAGE));
@@ -108,17 +106,17 @@ fn a_block_goes_back_once_and_only_if_neither_the_checkpoint_nor_a_later_write_h
     );
     let bytes = free.len() as u64 * PAGE;
     assert_eq!(
-        [u64::MAX, length - PAGE].map(|taken| volume.free_bytes(taken, 1)),
+        [u64::MAX, length - PAGE].map(|allocated| volume.free_bytes(allocated, 1)),
         [bytes, bytes - PAGE]
     );
-    let mut given = give_back(PAGE);
-    assert!((1..=8).contains(&given.len()));
-    given.extend(give_back(u64::MAX));
-    given.sort_unstable();
-    assert_eq!(given, free);
+    let mut released = release(PAGE);
+    assert!((1..=8).contains(&released.len()));
+    released.extend(release(u64::MAX));
+    released.sort_unstable();
+    assert_eq!(released, free);
     checkpoint(&storage, Commit::default());
     volume.find_free_blocks().unwrap();
-    assert!(give_back(u64::MAX).iter().all(|block| !free.contains(block)));
+    assert!(release(u64::MAX).iter().all(|block| !free.contains(block)));
 }
 
 #[test]
@@ -128,11 +126,11 @@ fn neighbouring_blocks_go_back_in_one_call_and_no_more_than_are_wanted() {
     let mut calls = Vec::new();
     let volume = VolumeFile::new(Arc::new(file), true);
     volume.set_len(end).and_then(|()| volume.find_free_blocks()).unwrap();
-    let given = volume.release_free_blocks(16 * PAGE, |runs| {
+    let released = volume.release_free_blocks(16 * PAGE, |runs| {
         calls.extend(runs.iter().map(|run| (run.start, run.end)));
         Some(16 * PAGE)
     });
-    given.unwrap();
+    released.unwrap();
     assert_eq!(calls, [(end - 16 * PAGE, end)]);
 }
 

@@ -24,7 +24,7 @@ pub(super) struct Contents {
     /// One letter per operation: `w` for write, `l` for set length, `s` for sync and `c` for close.
     pub(super) steps: String,
     /// The allocated blocks.
-    taken: BTreeSet<u64>,
+    allocated: BTreeSet<u64>,
     pub(super) reads: usize,
     /// The operations that fail, as letters like those in `steps`, and the error that they return.
     pub(super) fails: Option<(&'static str, io::ErrorKind)>,
@@ -76,7 +76,7 @@ impl StorageBackend for File {
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        self.get().taken.retain(|block| block * PAGE < length);
+        self.get().allocated.retain(|block| block * PAGE < length);
         // `resize` is slow without optimisation.
         let bytes = &mut self.step('l')?.bytes;
         let mut new = vec![0; length as usize];
@@ -95,7 +95,7 @@ impl StorageBackend for File {
             *left = left.checked_sub(data.len() as u64).ok_or(io::ErrorKind::StorageFull)?;
         }
         self.step('w')?.bytes[offset as usize..][..data.len()].copy_from_slice(data);
-        self.get().taken.extend(offset / PAGE..(offset + data.len() as u64).div_ceil(PAGE));
+        self.get().allocated.extend(offset / PAGE..(offset + data.len() as u64).div_ceil(PAGE));
         Ok(())
     }
 
@@ -118,7 +118,7 @@ pub(super) struct Directory {
     pub(super) holes: Option<bool>,
     pub(super) reserved: u64,
     /// Every size requested for the margin file.
-    pub(super) asked: Vec<u64>,
+    pub(super) margin_requests: Vec<u64>,
     pub(super) reserves_nothing: bool,
     /// Overrides the size of the volume.
     pub(super) total: Option<u64>,
@@ -188,7 +188,7 @@ impl Medium for Disk {
         }
         let file = self.file();
         for block in ranges.iter().flat_map(|range| range.start / PAGE..range.end / PAGE) {
-            if file.get().taken.remove(&block) {
+            if file.get().allocated.remove(&block) {
                 file.get().bytes[block as usize * BLOCK..][..BLOCK].copy_from_slice(&[0; BLOCK]);
             }
         }
@@ -201,7 +201,7 @@ impl Medium for Disk {
         if let Some(left) = &mut file.get().writable {
             *left += directory.reserved.saturating_sub(bytes);
         }
-        directory.asked.push(bytes);
+        directory.margin_requests.push(bytes);
         directory.reserved = if directory.reserves_nothing { 0 } else { bytes };
     }
 
@@ -210,10 +210,10 @@ impl Medium for Disk {
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
-        let blocks = self.file().get().taken.len() as u64;
-        let taken = self.get().holes.map_or(0, |_| blocks * PAGE);
+        let blocks = self.file().get().allocated.len() as u64;
+        let used = self.get().holes.map_or(0, |_| blocks * PAGE);
         let total = self.get().total.unwrap_or(64 * MIB);
-        Ok(DiskSpace { available: self.get().available.unwrap_or(total), used: taken, total })
+        Ok(DiskSpace { available: self.get().available.unwrap_or(total), used, total })
     }
 }
 

@@ -6,7 +6,7 @@ use super::disk::{Disk, MIB, adding, checkpoint, mains, removing};
 use crate::{Commit, Margin, Medium, Options, Storage};
 
 /// Returns a database with a margin of 8 MiB and slightly more than `mib` MiB of free pages.
-pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
+pub(super) fn with_free_pages(mib: i64, holes: bool) -> (Disk, Storage) {
     let disk = Disk::default();
     let count = 64 * mib + 8;
     disk.get().holes = Some(holes);
@@ -23,7 +23,7 @@ pub(super) fn emptied(mib: i64, holes: bool) -> (Disk, Storage) {
 
 /// Runs `work` on a volume with `available` MiB free. Returns its result, and the MiB then allocated to the database
 /// file and to the margin file.
-fn owned_after<T>(
+fn allocation_after<T>(
     disk: &Disk,
     available: u64,
     work: impl FnOnce() -> crate::Result<T>,
@@ -43,9 +43,10 @@ fn free_pages_become_holes_when_a_commit_needs_them_unless_another_program_would
         (true, 8, 3, (false, [2, 8])),
         (false, 9, 3, (true, [2, 4])),
     ] {
-        let (disk, storage) = emptied(2, holes);
-        let found =
-            owned_after(&disk, available, || storage.has_space_for(wanted * MIB, Margin::Data));
+        let (disk, storage) = with_free_pages(2, holes);
+        let found = allocation_after(&disk, available, || {
+            storage.has_space_for(wanted * MIB, Margin::Data)
+        });
         assert_eq!(found, outcome, "{wanted} of {available} MiB");
         assert_eq!(mains(&disk.killed().open().unwrap().view()).unwrap().len(), 2);
     }
@@ -53,36 +54,36 @@ fn free_pages_become_holes_when_a_commit_needs_them_unless_another_program_would
 
 #[test]
 fn the_log_gets_space_only_if_half_of_the_margin_stays() {
-    let (disk, storage) = emptied(0, true);
+    let (disk, storage) = with_free_pages(0, true);
     for (available, outcome) in
         [(14, (false, [0, 8])), (8, (false, [0, 8])), (11, (true, [0, 6])), (9, (true, [0, 4]))]
     {
         assert_eq!(
-            owned_after(&disk, available, || storage.release_for_log()),
+            allocation_after(&disk, available, || storage.release_for_log()),
             outcome,
             "{available} MiB"
         );
     }
-    let (disk, storage) = emptied(10, true);
-    let (is_released, [file, margin]) = owned_after(&disk, 8, || storage.release_for_log());
+    let (disk, storage) = with_free_pages(10, true);
+    let (is_released, [file, margin]) = allocation_after(&disk, 8, || storage.release_for_log());
     assert!(is_released && (3..=4).contains(&file) && margin == 8, "{file}, {margin}");
 }
 
 #[test]
 fn on_a_filled_volume_free_pages_go_back_only_for_a_copy_that_then_fits() {
     for (reserved, file) in [(8, 0), (1, 2)] {
-        let (disk, storage) = emptied(2, true);
+        let (disk, storage) = with_free_pages(2, true);
         disk.reserve(reserved * MIB);
-        let (_, owned) = owned_after(&disk, reserved, || Ok(storage.check_space_for_copy()));
+        let (_, owned) = allocation_after(&disk, reserved, || Ok(storage.check_space_for_copy()));
         assert_eq!(owned, [file, reserved]);
     }
 }
 
 #[test]
 fn without_a_margin_a_waiting_write_gets_some_free_pages() {
-    let (disk, storage) = emptied(2, true);
+    let (disk, storage) = with_free_pages(2, true);
     disk.reserve(0);
     disk.file().get().fails = Some(("w", StorageFull));
     let commit = || storage.commit(&Commit::default(), crate::Durability::Checkpoint);
-    assert_eq!(owned_after(&disk, 0, commit), ((), [1, 0]));
+    assert_eq!(allocation_after(&disk, 0, commit), ((), [1, 0]));
 }

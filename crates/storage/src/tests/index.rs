@@ -109,8 +109,8 @@ fn assert_format_rises(before_checkpoint: fn(&Storage)) {
     let (disk, storage) = filled(1, 1);
     let row = codec::encode_row(codec::INTERNAL_TABLE, codec::FORMAT_KEY, &2_u32.to_le_bytes());
     let table = redb::TableDefinition::<&[u8], &[u8]>::new(codec::INTERNAL_TABLE);
-    let written = storage.writer().file.write(Durability::Checkpoint, |writing| {
-        writing.open_table(table)?.insert(codec::FORMAT_KEY, &row[..])?;
+    let written = storage.writer().file.write(Durability::Checkpoint, |write_txn| {
+        write_txn.open_table(table)?.insert(codec::FORMAT_KEY, &row[..])?;
         Ok(())
     });
     written.unwrap();

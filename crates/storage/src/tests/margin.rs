@@ -4,7 +4,7 @@
 use std::io::ErrorKind::StorageFull;
 
 use super::disk::{Disk, MIB, PAGE, adding, checkpoint, filled, mains, removing};
-use super::free_pages::emptied;
+use super::free_pages::with_free_pages;
 use crate::{COMMIT_BYTES, Commit, Durability, Margin, Medium, Options, Storage};
 
 /// Returns the space left for new data when the volume has `available` bytes free.
@@ -13,18 +13,18 @@ fn spare(disk: &Disk, storage: &Storage, available: u64, wanted: u64) -> u64 {
     storage.spare_bytes(wanted, Margin::Data).unwrap()
 }
 
-fn taken(disk: &Disk) -> u64 {
+fn allocated_bytes(disk: &Disk) -> u64 {
     disk.space().unwrap().used
 }
 
 /// Returns the size of the allocator state that a checkpoint writes: one byte per page.
 fn allocator(disk: &Disk) -> u64 {
-    taken(disk) / PAGE
+    allocated_bytes(disk) / PAGE
 }
 
 /// Returns the size of the known free pages in bytes, counted in runs of `run` pages.
 fn free(disk: &Disk, storage: &Storage, run: usize) -> u64 {
-    storage.writer().file.pages.medium().unwrap().free_bytes(taken(disk), run)
+    storage.writer().file.pages.medium().unwrap().free_bytes(allocated_bytes(disk), run)
 }
 
 fn searches(disk: &Disk, storage: &Storage, available: u64, wanted: u64) -> bool {
@@ -51,13 +51,15 @@ fn the_margin_is_resized_only_for_a_large_difference_and_grows_only_into_enough_
 
 #[test]
 fn a_volume_that_reserves_nothing_is_asked_once_and_one_without_a_size_never() {
-    for (total, asked) in [(64 * MIB, &[8 * MIB][..]), (1 << 40, &[32 * MIB]), (u64::MAX, &[])] {
+    for (total, margin_requests) in
+        [(64 * MIB, &[8 * MIB][..]), (1 << 40, &[32 * MIB]), (u64::MAX, &[])]
+    {
         let disk = Disk::default();
         disk.get().reserves_nothing = true;
         disk.get().total = Some(total);
         let storage = disk.open().unwrap();
         (0..2).for_each(|_| checkpoint(&storage, Commit::default()));
-        assert_eq!(disk.get().asked, asked);
+        assert_eq!(disk.get().margin_requests, margin_requests);
     }
 }
 
@@ -72,7 +74,7 @@ fn the_margin_takes_no_space_from_a_running_copy() {
 
 #[test]
 fn another_program_has_filled_the_volume_only_if_most_of_the_margin_was_there() {
-    let (disk, storage) = emptied(0, true);
+    let (disk, storage) = with_free_pages(0, true);
     for (reserved, after) in [(6 * MIB, 4 * MIB), (6 * MIB + 1, 6 * MIB + 1)] {
         disk.reserve(reserved);
         for available in [reserved, reserved, 12 * MIB] {
@@ -84,36 +86,36 @@ fn another_program_has_filled_the_volume_only_if_most_of_the_margin_was_there() 
 
 #[test]
 fn free_pages_are_searched_and_counted_only_for_a_commit_that_lacks_space() {
-    let (disk, storage) = emptied(1, false);
+    let (disk, storage) = with_free_pages(1, false);
     for _ in 0..2 {
-        let fitting = 4 * MIB + free(&disk, &storage, 16) - COMMIT_BYTES - allocator(&disk);
-        assert!(!searches(&disk, &storage, 12 * MIB, fitting));
-        assert!(searches(&disk, &storage, 12 * MIB, fitting + 1));
+        let max_size = 4 * MIB + free(&disk, &storage, 16) - COMMIT_BYTES - allocator(&disk);
+        assert!(!searches(&disk, &storage, 12 * MIB, max_size));
+        assert!(searches(&disk, &storage, 12 * MIB, max_size + 1));
         checkpoint(&storage, Commit::default());
     }
-    let of_volume = 12 * MIB - allocator(&disk);
-    assert_eq!(spare(&disk, &storage, 20 * MIB, of_volume - COMMIT_BYTES), of_volume);
-    assert!(spare(&disk, &storage, 20 * MIB, of_volume - COMMIT_BYTES + 1) > of_volume + MIB);
+    let volume_space = 12 * MIB - allocator(&disk);
+    assert_eq!(spare(&disk, &storage, 20 * MIB, volume_space - COMMIT_BYTES), volume_space);
+    assert!(spare(&disk, &storage, 20 * MIB, volume_space - COMMIT_BYTES + 1) > volume_space + MIB);
 }
 
 #[test]
 fn unknown_free_pages_are_searched_early_if_they_exceed_the_margin() {
-    let (disk, storage) = emptied(2, false);
+    let (disk, storage) = with_free_pages(2, false);
     let (rows, pages) = storage.view().rows_and_pages();
-    let unused = taken(&disk) - pages.in_use(rows);
-    let searches_with = |margin| {
+    let unused = allocated_bytes(&disk) - pages.in_use(rows);
+    let searches_with_margin = |margin| {
         disk.get().total = Some(8 * margin);
         searches(&disk, &storage, 2 * margin - 1, 0)
     };
-    assert_eq!([unused, unused - 1].map(searches_with), [false, true]);
+    assert_eq!([unused, unused - 1].map(searches_with_margin), [false, true]);
     checkpoint(&storage, Commit::default());
-    assert!(!searches_with(3 * MIB / 2), "most of them are known now");
+    assert!(!searches_with_margin(3 * MIB / 2), "most of them are known now");
 }
 
 #[test]
 fn without_holes_single_free_pages_count_for_records_only_while_half_of_the_margin_is_left() {
     for holes in [false, true] {
-        let (disk, storage) = emptied(0, holes);
+        let (disk, storage) = with_free_pages(0, holes);
         let scattered = removing((100..400).filter(|main| main % 4 > 0 || *main > 340));
         for commit in [adding(100..401, 4000), scattered, Commit::default(), Commit::default()] {
             checkpoint(&storage, commit);
@@ -122,15 +124,15 @@ fn without_holes_single_free_pages_count_for_records_only_while_half_of_the_marg
         spare(&disk, &storage, 4 * MIB, 0);
         let [single, runs] = [1, 16].map(|run| free(&disk, &storage, run));
         assert!(0 < runs && runs < single / 2, "{runs} of {single}");
-        let waiting = crate::record_bytes(1);
-        let least = 4 * MIB + waiting - runs;
+        let buffered = crate::record_bytes(1);
+        let min = 4 * MIB + buffered - runs;
         for (available, margin, kept, counted) in [
-            (least, Margin::LastDeletions, MIB, single),
-            (least - 1, Margin::LastDeletions, MIB, if holes { single } else { runs }),
-            (least - 1, Margin::None, 0, single),
+            (min, Margin::LastDeletions, MIB, single),
+            (min - 1, Margin::LastDeletions, MIB, if holes { single } else { runs }),
+            (min - 1, Margin::None, 0, single),
         ] {
             disk.get().available = Some(available);
-            let expected = available + counted - kept - waiting - allocator(&disk);
+            let expected = available + counted - kept - buffered - allocator(&disk);
             assert_eq!(storage.spare_bytes(0, margin).unwrap(), expected, "{holes}, {margin:?}");
         }
     }
@@ -138,11 +140,11 @@ fn without_holes_single_free_pages_count_for_records_only_while_half_of_the_marg
 
 #[test]
 fn space_is_also_made_for_bytes_that_wait_in_memory() {
-    let (disk, storage) = emptied(0, true);
+    let (disk, storage) = with_free_pages(0, true);
     storage.commit(&adding(100..101, 1), Durability::Buffered).unwrap();
-    let fitting = 4 * MIB - COMMIT_BYTES - allocator(&disk) - crate::record_bytes(1);
-    assert!(!searches(&disk, &storage, 12 * MIB, fitting));
-    assert!(searches(&disk, &storage, 12 * MIB, fitting + 1));
+    let max_size = 4 * MIB - COMMIT_BYTES - allocator(&disk) - crate::record_bytes(1);
+    assert!(!searches(&disk, &storage, 12 * MIB, max_size));
+    assert!(searches(&disk, &storage, 12 * MIB, max_size + 1));
 
     let options = Options { write_behind: true, ..Options::default() };
     let storage = Disk::default().open_with(options).unwrap();
@@ -153,7 +155,7 @@ fn space_is_also_made_for_bytes_that_wait_in_memory() {
 
 #[test]
 fn free_pages_stay_in_place_of_what_half_of_the_margin_lacks() {
-    let (disk, storage) = emptied(2, true);
+    let (disk, storage) = with_free_pages(2, true);
     disk.reserve(3 * MIB);
     spare(&disk, &storage, 6 * MIB, 0);
     assert!((MIB - 8 * PAGE..=MIB).contains(&free(&disk, &storage, 1)));
@@ -164,14 +166,14 @@ fn free_pages_stay_in_place_of_what_half_of_the_margin_lacks() {
 
 /// Runs a checkpoint with `commit`, and returns the number of pages released each time the margin file shrinks.
 fn pieces(disk: &Disk, storage: &Storage, commit: Commit) -> Vec<u64> {
-    disk.get().asked = vec![8 * MIB];
+    disk.get().margin_requests = vec![8 * MIB];
     checkpoint(storage, commit);
-    disk.get().asked.windows(2).map(|sizes| (sizes[0] - sizes[1]) / PAGE).collect()
+    disk.get().margin_requests.windows(2).map(|sizes| (sizes[0] - sizes[1]) / PAGE).collect()
 }
 
 #[test]
 fn a_waiting_commit_gets_the_margin_in_few_pieces_and_little_more_than_it_needs() {
-    let (disk, storage) = emptied(0, true);
+    let (disk, storage) = with_free_pages(0, true);
     disk.file().get().writable = Some(0);
     let pieces = pieces(&disk, &storage, adding(100..300, 4000));
     let released = 8 * MIB - disk.reserved();
@@ -183,7 +185,7 @@ fn a_waiting_commit_gets_the_margin_in_few_pieces_and_little_more_than_it_needs(
 
 #[test]
 fn a_program_that_takes_each_piece_of_the_margin_gets_only_small_ones() {
-    let (disk, storage) = emptied(0, true);
+    let (disk, storage) = with_free_pages(0, true);
     disk.file().get().fails = Some(("w", StorageFull));
     assert_eq!(pieces(&disk, &storage, Commit::default()), (1..=16).collect::<Vec<_>>());
 }
@@ -191,13 +193,13 @@ fn a_program_that_takes_each_piece_of_the_margin_gets_only_small_ones() {
 /// Some file systems count a block for an empty file.
 #[test]
 fn the_last_block_of_the_margin_does_not_keep_free_pages_from_a_waiting_write() {
-    let (disk, storage) = emptied(2, true);
-    let before = taken(&disk);
+    let (disk, storage) = with_free_pages(2, true);
+    let before = allocated_bytes(&disk);
     disk.reserve(PAGE);
     disk.get().available = Some(PAGE);
     disk.file().get().fails = Some(("w", StorageFull));
     checkpoint(&storage, Commit::default());
-    assert!(disk.reserved() == PAGE && taken(&disk) < before);
+    assert!(disk.reserved() == PAGE && allocated_bytes(&disk) < before);
 }
 
 #[test]
@@ -205,29 +207,29 @@ fn the_log_gets_free_pages_only_if_they_suffice_and_not_more_than_it_can_use() {
     // Each case gives the MiB of free pages before, whether holes are supported, and the MiB after. The margin is 2
     // MiB, and a WAL segment is 5 MiB.
     for (before, holes, after) in [(5, true, 5), (6, false, 6), (10, true, 3)] {
-        let (disk, storage) = emptied(before, holes);
+        let (disk, storage) = with_free_pages(before, holes);
         disk.get().total = Some(16 * MIB);
         disk.get().available = Some(5 * MIB);
         disk.reserve(0);
         assert_eq!(storage.release_for_log().unwrap(), after < before);
-        assert_eq!(taken(&disk) / MIB, after.unsigned_abs());
+        assert_eq!(allocated_bytes(&disk) / MIB, after.unsigned_abs());
     }
 }
 
 #[test]
 fn a_copy_gets_free_pages_only_if_it_lacks_space_and_they_are_enough() {
-    let (disk, storage) = emptied(2, true);
-    let gets_pages = |available| {
-        let before = taken(&disk);
+    let (disk, storage) = with_free_pages(2, true);
+    let releases_pages = |available| {
+        let before = allocated_bytes(&disk);
         disk.get().available = Some(available);
         let _ = storage.check_space_for_copy();
-        taken(&disk) < before
+        allocated_bytes(&disk) < before
     };
-    assert!(!gets_pages(9 * MIB - 1));
+    assert!(!releases_pages(9 * MIB - 1));
     // One MiB of free pages is kept to make up for the undersized margin file.
     disk.reserve(3 * MIB);
-    let least = storage.bytes_for_copy().unwrap() + MIB - free(&disk, &storage, 1);
-    assert_eq!([least - 1, least].map(gets_pages), [false, true]);
+    let min = storage.bytes_for_copy().unwrap() + MIB - free(&disk, &storage, 1);
+    assert_eq!([min - 1, min].map(releases_pages), [false, true]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 mod backlog;
 mod commits;
-mod copies;
+mod defragment;
 mod disk;
 mod failures;
 mod files;
@@ -16,4 +16,4 @@ mod races;
 mod records;
 mod replace;
 mod sizes;
-mod walks;
+mod tree_walks;

@@ -10,7 +10,7 @@ const fn row(bytes: usize) -> usize {
 }
 
 /// Removes the given records and returns the number of pages freed.
-fn freed(storage: &Storage, removed: &[i64]) -> u64 {
+fn pages_freed(storage: &Storage, removed: &[i64]) -> u64 {
     let before = storage.count_pages().unwrap();
     let mut kept = mains(&storage.view()).unwrap();
     checkpoint(storage, removing(removed.iter().copied()));
@@ -29,7 +29,7 @@ fn with_rows(rows: &[(usize, usize)]) -> (Disk, Storage) {
 }
 
 /// Returns the number of pages that a removal writes to new locations.
-fn moved((disk, storage): &(Disk, Storage), removed: impl IntoIterator<Item = i64>) -> usize {
+fn pages_moved((disk, storage): &(Disk, Storage), removed: impl IntoIterator<Item = i64>) -> usize {
     let before = pages_of(&disk.file(), false);
     checkpoint(storage, removing(removed));
     pages_of(&disk.file(), false).keys().filter(|block| !before.contains_key(block)).count()
@@ -38,15 +38,15 @@ fn moved((disk, storage): &(Disk, Storage), removed: impl IntoIterator<Item = i6
 #[test]
 fn the_limit_of_a_page_for_each_removal_counts_the_leaves_exactly() {
     // Four rows of 1023 bytes fill a leaf to its last byte. With a byte more, only three fit.
-    assert_eq!(freed(&filled(40, row(1023)).1, &[4, 8, 12, 16, 19]), 1);
-    assert_eq!(freed(&filled(40, row(1024)).1, &[3, 6, 9, 12, 17]), 0);
+    assert_eq!(pages_freed(&filled(40, row(1023)).1, &[4, 8, 12, 16, 19]), 1);
+    assert_eq!(pages_freed(&filled(40, row(1024)).1, &[3, 6, 9, 12, 17]), 0);
 }
 
 #[test]
 fn a_run_ends_before_more_than_four_pages_without_a_removal() {
     let written = |last| {
         let store = with_rows(&[(341, 24), (4092, 1), (2046, 5), (last, 1), (341, 120)]);
-        moved(&store, (0..24).step_by(2).chain([23]).chain(31..40))
+        pages_moved(&store, (0..24).step_by(2).chain([23]).chain(31..40))
     };
     let exact = 4 * 4096 - 4092 - 5 * 2046;
     assert!(written(exact) >= written(exact + 1) + 3);
@@ -54,8 +54,8 @@ fn a_run_ends_before_more_than_four_pages_without_a_removal() {
 
 #[test]
 fn rows_that_each_need_a_page_are_not_written_again() {
-    let one = moved(&filled(40, 3000), [4]);
-    assert!(moved(&filled(40, 3000), (4..34).filter(|main| main % 3 != 2)) <= one + 1);
+    let one = pages_moved(&filled(40, 3000), [4]);
+    assert!(pages_moved(&filled(40, 3000), (4..34).filter(|main| main % 3 != 2)) <= one + 1);
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn a_missing_record_costs_no_walk() {
 fn a_copy_is_expected_to_save_space_only_for_a_row_of_several_pages() {
     for (leaves, bytes, saved) in [(128, 3000, 0), (127, 4200, 0), (128, 4200, 1920)] {
         let (disk, storage) = filled(0, 0);
-        let written = storage.writer().file.write(Durability::Checkpoint, |writing| {
-            let mut table = writing.open_table(crate::file::RECORDS)?;
+        let written = storage.writer().file.write(Durability::Checkpoint, |write_txn| {
+            let mut table = write_txn.open_table(crate::file::RECORDS)?;
             for main in 0..leaves {
                 table.insert(at(main), &record(bytes).bytes[..])?;
             }

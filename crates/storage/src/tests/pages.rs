@@ -17,10 +17,12 @@ fn store() -> (Disk, Storage) {
 }
 
 /// Returns the page checksums, keyed by each page's first block.
-pub(super) fn pages_of(file: &File, with_redbs: bool) -> BTreeMap<u64, PageChecksum> {
+pub(super) fn pages_of(file: &File, with_internal_pages: bool) -> BTreeMap<u64, PageChecksum> {
     let mut pages = BTreeMap::new();
-    trees::verify(file, with_redbs, &|| false, &mut |block, sum| _ = pages.insert(block, sum))
-        .unwrap();
+    trees::verify(file, with_internal_pages, &|| false, &mut |block, sum| {
+        _ = pages.insert(block, sum)
+    })
+    .unwrap();
     pages
 }
 
@@ -43,31 +45,31 @@ fn each_page_is_verified_at_its_first_read_and_by_the_check() {
     let all = pages_of(&file, true);
     assert!(all.len() > 10 && all.len() > pages_of(&file, false).len());
     for (block, sum) in all {
-        for is_whole in [false, true] {
+        for is_intact in [false, true] {
             file.flip(block);
-            assert_eq!(pages.read(block * PAGE, &mut vec![0; sum.bytes()]).is_ok(), is_whole);
+            assert_eq!(pages.read(block * PAGE, &mut vec![0; sum.bytes()]).is_ok(), is_intact);
             let end = pages.checker().check(block * PAGE, BLOCK).ok().map(|part| part.end);
-            assert_eq!(end, is_whole.then_some((block + 1) * PAGE));
+            assert_eq!(end, is_intact.then_some((block + 1) * PAGE));
         }
     }
 }
 
 #[test]
 fn a_damaged_page_fails_the_open_or_a_scan_and_then_nothing_is_written() {
-    let (whole, storage) = store();
+    let (intact, storage) = store();
     assert_eq!(storage.damage(), None);
-    for block in pages_of(&whole.file(), true).into_keys() {
-        let disk = whole.killed();
+    for block in pages_of(&intact.file(), true).into_keys() {
+        let disk = intact.killed();
         disk.file().flip(block);
         let error = disk.open().and_then(|storage| mains(&storage.view())).unwrap_err();
         assert!(error.is_damage(), "{error}");
     }
-    whole.file().flip(*pages_of(&whole.file(), false).keys().next().unwrap());
+    intact.file().flip(*pages_of(&intact.file(), false).keys().next().unwrap());
     let error = storage.check_pages(0, 1 << 30).unwrap_err();
     assert_eq!(storage.damage(), Some(error.to_string()));
-    whole.file().take_steps();
+    intact.file().take_steps();
     drop(storage);
-    assert_eq!(whole.file().take_steps(), "c");
+    assert_eq!(intact.file().take_steps(), "c");
 }
 
 #[test]
@@ -75,23 +77,23 @@ fn a_write_a_hole_or_a_cut_forgets_only_the_checksums_of_its_own_pages() {
     let (disk, _storage) = store();
     let all = pages_of(&disk.file(), true);
     let (&large, _) = all.iter().find(|(_, sum)| sum.bytes() == 4 * BLOCK).unwrap();
-    for way in ["write", "hole", "cut"] {
+    for change in ["write", "hole", "cut"] {
         let file = disk.killed().file();
         let inside = (large + 2) * PAGE;
         let pages = checked(&file);
         let length = file.len().unwrap();
-        match way {
+        match change {
             "write" => pages.write(inside, &[1; BLOCK]).unwrap(),
             "hole" => pages.checker().invalidate(&(inside..inside + PAGE)),
             _ => pages.set_len(inside).and_then(|()| pages.set_len(length)).unwrap(),
         }
         for (&block, sum) in &all {
             file.flip(block);
-            let is_forgotten = block == large || way == "cut" && block > large;
+            let is_invalidated = block == large || change == "cut" && block > large;
             assert_eq!(
                 pages.read(block * PAGE, &mut vec![0; sum.bytes()]).is_ok(),
-                is_forgotten,
-                "{way}: {block}"
+                is_invalidated,
+                "{change}: {block}"
             );
         }
     }
@@ -114,7 +116,7 @@ fn the_check_reads_written_blocks_once_and_finds_each_change() {
 fn the_checkpoint_and_an_older_reader_need_exactly_the_used_blocks() {
     let (disk, storage) = store();
     let reader = storage.view();
-    let of_reader = pages_of(&disk.file(), false);
+    let user_pages = pages_of(&disk.file(), false);
     for first in [0, 10, 20, 31] {
         checkpoint(&storage, removing(first..first + 10));
     }
@@ -122,7 +124,7 @@ fn the_checkpoint_and_an_older_reader_need_exactly_the_used_blocks() {
     let mut old = 0;
     let used = trees::used_blocks(&file).unwrap().unwrap();
     assert_eq!(used.len() as u64 * PAGE, file.len().unwrap());
-    assert!(of_reader.keys().all(|block| used[*block as usize]));
+    assert!(user_pages.keys().all(|block| used[*block as usize]));
     for (block, is_used) in (0..).zip(used) {
         old += usize::from(is_used);
         if !is_used {
@@ -195,18 +197,18 @@ fn the_checksums_take_little_more_memory_than_their_blocks_need() {
 fn a_reader_keeps_more_pages_than_one_list_of_redb_has() {
     let (disk, storage) = filled(410, 2100);
     let _reader = storage.view();
-    let of_reader = pages_of(&disk.file(), false);
+    let user_pages = pages_of(&disk.file(), false);
     checkpoint(&storage, removing(0..410));
     let used = trees::used_blocks(&disk.file()).unwrap().unwrap();
-    assert!(of_reader.keys().all(|block| used[*block as usize]));
+    assert!(user_pages.keys().all(|block| used[*block as usize]));
 }
 
 #[test]
 fn a_table_whose_keys_and_values_have_fixed_widths_is_verified() {
     let (disk, storage) = filled(1, 1);
     let before = pages_of(&disk.file(), false).len();
-    let written = storage.writer().file.write(crate::Durability::Checkpoint, |writing| {
-        writing.open_table(redb::TableDefinition::<u64, u32>::new("numbers"))?.insert(1, 2)?;
+    let written = storage.writer().file.write(crate::Durability::Checkpoint, |write_txn| {
+        write_txn.open_table(redb::TableDefinition::<u64, u32>::new("numbers"))?.insert(1, 2)?;
         Ok(())
     });
     written.unwrap();
@@ -229,12 +231,12 @@ fn no_block_is_free_in_a_file_with_an_unknown_header() {
 fn no_block_is_free_in_a_file_with_a_table_that_may_keep_further_pages() {
     for has_savepoint in [true, false] {
         let (disk, storage) = store();
-        let written = storage.writer().file.write(crate::Durability::Checkpoint, |writing| {
+        let written = storage.writer().file.write(crate::Durability::Checkpoint, |write_txn| {
             if has_savepoint {
-                writing.persistent_savepoint().unwrap();
+                write_txn.persistent_savepoint().unwrap();
             } else {
                 let table = redb::MultimapTableDefinition::<&str, &str>::new("nested");
-                writing.open_multimap_table(table)?.insert("key", "value")?;
+                write_txn.open_multimap_table(table)?.insert("key", "value")?;
             }
             Ok(())
         });

@@ -63,7 +63,7 @@ fn racing(file: &File, block: u64, changes: &str) -> Arc<ChecksummedBackend> {
 
 #[test]
 fn the_check_reads_a_block_again_until_its_checksum_stays_the_same() {
-    for (is_flipped, changes, is_sound, reads) in [
+    for (is_flipped, changes, is_intact, reads) in [
         (false, "w", true, 2),
         (false, "www", true, 4),
         (false, "wp", true, 2),
@@ -79,7 +79,7 @@ fn the_check_reads_a_block_again_until_its_checksum_stays_the_same() {
         file.get().reads = 0;
         let checked = pages.checker().check(0, BLOCK).map_err(|error| error.to_string());
         let damage = "the page at offset 12288 is not what was written there".to_owned();
-        let expected = if is_sound { Ok(4 * PAGE) } else { Err(damage) };
+        let expected = if is_intact { Ok(4 * PAGE) } else { Err(damage) };
         assert_eq!(checked.map(|part| part.length), expected, "{changes}");
         assert_eq!(file.get().reads, reads, "{changes}");
     }

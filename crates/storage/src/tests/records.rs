@@ -22,11 +22,11 @@ fn count_all(storage: &Storage) -> Option<usize> {
 fn each_way_of_reading_skips_exactly_the_removed_records() {
     let (_, storage) = filled(10, 20);
     checkpoint(&storage, removing([2, 3, 9]));
-    let mut places = Vec::new();
+    let mut positions = Vec::new();
     storage
-        .visit_sorted(&[1, 2, 3, 4, 4, 9, 50].map(at), &mut |place, _| places.push(place))
+        .visit_sorted(&[1, 2, 3, 4, 4, 9, 50].map(at), &mut |position, _| positions.push(position))
         .unwrap();
-    assert_eq!(places, [0, 3, 4]);
+    assert_eq!(positions, [0, 3, 4]);
     assert_eq!([1, 2].map(|main| storage.get(at(main)).unwrap()), [Some(record(20)), None]);
     assert_eq!(count_all(&storage), Some(7));
     assert!(storage.view().check_records(6).unwrap_err().is_damage());
@@ -41,8 +41,8 @@ fn a_record_is_not_overwritten_after_a_restart() {
 
 #[test]
 fn a_scan_without_checksums_of_pages_notices_a_leaf_in_the_place_of_another() {
-    let (whole, _storage) = filled(20, 990);
-    let file = whole.file();
+    let (intact, _storage) = filled(20, 990);
+    let file = intact.file();
     let leaf = |main| {
         let mut starts = pages_of(&file, false).into_keys().map(|block| block as usize * BLOCK);
         starts
@@ -52,7 +52,7 @@ fn a_scan_without_checksums_of_pages_notices_a_leaf_in_the_place_of_another() {
             .unwrap()
     };
     for from in [4, 12, 16] {
-        let disk = whole.killed();
+        let disk = intact.killed();
         let storage = disk
             .open_with(Options {
                 cache_bytes: 0,
@@ -123,8 +123,8 @@ fn a_row_of_several_pages_stays_between_removed_records() {
     let (_, storage) = filled(9, 20);
     let mut row = Vec::new();
     codec::encode_record(&mut row, at(4), false, &record(6000).bytes);
-    let written = storage.writer().file.write(Durability::Buffered, |writing| {
-        writing.open_table(crate::file::RECORDS)?.insert(at(4), &row[..])?;
+    let written = storage.writer().file.write(Durability::Buffered, |write_txn| {
+        write_txn.open_table(crate::file::RECORDS)?.insert(at(4), &row[..])?;
         Ok(())
     });
     written.unwrap();
@@ -164,8 +164,8 @@ fn a_scan_makes_no_look_up_for_each_record() {
 #[test]
 fn a_scan_that_counts_nothing_still_reports_a_damaged_record() {
     let (_, storage) = filled(3, 20);
-    let written = storage.writer().file.write(Durability::Buffered, |writing| {
-        writing.open_table(crate::file::RECORDS)?.insert(at(1), &[0; 25][..])?;
+    let written = storage.writer().file.write(Durability::Buffered, |write_txn| {
+        write_txn.open_table(crate::file::RECORDS)?.insert(at(1), &[0; 25][..])?;
         Ok(())
     });
     written.unwrap();
@@ -180,14 +180,14 @@ fn a_thread_takes_over_the_records_of_a_slow_one() {
     let records = (0..64).map(|nth| (at(3000 * nth), record(1))).collect();
     checkpoint(&storage, Commit { records, ..Commit::default() });
     // The slow thread blocks at its first record until the other thread has read 60 records.
-    let both = &std::sync::Barrier::new(2);
+    let barrier = &std::sync::Barrier::new(2);
     let mut counts = [0; 2];
-    let [of_slow, of_quick] = &mut counts;
+    let [slow_count, fast_count] = &mut counts;
     let [mut slow, mut quick] =
-        [(of_slow, [1, 1]), (of_quick, [1, 60])].map(|(count, meetings)| {
+        [(slow_count, [1, 1]), (fast_count, [1, 60])].map(|(count, sync_points)| {
             move |_: Revision, _: RawRecord<'_>| {
                 *count += 1;
-                meetings.iter().filter(|at| **at == *count).for_each(|_| _ = both.wait());
+                sync_points.iter().filter(|at| **at == *count).for_each(|_| _ = barrier.wait());
                 ControlFlow::Continue(())
             }
         });
@@ -199,7 +199,7 @@ fn a_thread_takes_over_the_records_of_a_slow_one() {
 fn a_record_is_packed_only_if_that_saves_an_eighth() {
     let is_packed = |noise| {
         let bytes = [&record(noise).bytes[..], &vec![0; 800 - noise]].concat();
-        crate::packed::compress(&mut Vec::new(), &bytes)
+        crate::compression::compress(&mut Vec::new(), &bytes)
     };
     assert_eq!([640, 700].map(is_packed), [true, false]);
 }

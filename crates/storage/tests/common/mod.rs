@@ -40,7 +40,7 @@ pub struct Disk {
     /// Remaining capacity in bytes. `None` is unlimited.
     pub available: Option<u64>,
     /// Simulates another program taking the free space right after it was queried.
-    pub space_lies: bool,
+    pub overreports_space: bool,
     /// Bytes that were read.
     pub read: usize,
     /// After this many bytes have been read, every read fails with a bad-sector error.
@@ -70,12 +70,12 @@ impl MemMedium {
     }
 
     pub fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.0.lock().expect("no test panics with the disk in hand")
+        self.0.lock().expect("the disk's lock is not poisoned")
     }
 
     pub fn main_bytes(&self) -> Vec<u8> {
         let disk = self.disk();
-        disk.files[disk.main.expect("there is a main file")].clone()
+        disk.files[disk.main.expect("the main file exists")].clone()
     }
 
     pub fn steps(&self) -> usize {
@@ -131,16 +131,16 @@ impl Medium for MemMedium {
 
     fn install_copy(&self) -> io::Result<()> {
         let mut disk = self.disk();
-        disk.main = Some(disk.copy.take().expect("a copy was made"));
+        disk.main = Some(disk.copy.take().expect("a copy exists"));
         disk.steps.extend([Step::Install, Step::SyncDirectory]);
         Ok(())
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
         let disk = self.disk();
-        let taken = disk.main.map_or(0, |id| disk.files[id].len() as u64);
-        let available = disk.available.filter(|_| !disk.space_lies).unwrap_or(1 << 40);
-        Ok(DiskSpace { available, used: taken, total: 1 << 20 })
+        let used = disk.main.map_or(0, |id| disk.files[id].len() as u64);
+        let available = disk.available.filter(|_| !disk.overreports_space).unwrap_or(1 << 40);
+        Ok(DiskSpace { available, used, total: 1 << 20 })
     }
 }
 
@@ -304,7 +304,7 @@ impl Model {
     pub fn expect(&self, storage: &Storage) {
         let mut expected = self.clone();
         expected.rows.retain(|_, rows| !rows.is_empty());
-        let found = Self::read(storage).expect("the file is whole");
+        let found = Self::read(storage).expect("the file is intact");
         assert!(found == expected, "at {:?}: not what was committed", found.applied);
     }
 }
@@ -380,10 +380,10 @@ impl Workload {
     pub fn fill(&mut self, storage: &Storage, commits: usize, records: usize) {
         for _ in 0..commits {
             let commit = self.commit(records);
-            storage.commit(&commit, Durability::Buffered).expect("there is room");
+            storage.commit(&commit, Durability::Buffered).expect("the disk has space");
         }
         let last = self.commit(1);
-        storage.commit(&last, Durability::Checkpoint).expect("there is room");
+        storage.commit(&last, Durability::Checkpoint).expect("the disk has space");
     }
 }
 

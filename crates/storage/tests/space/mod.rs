@@ -16,7 +16,7 @@ fn open_on(disk: &SimDisk) -> Storage {
     disk.open_store(Path::new("/db"), options).expect("a store opens on a full volume too").0
 }
 
-fn on_volume() -> (SimDisk, Storage) {
+fn open_on_volume() -> (SimDisk, Storage) {
     let disk = SimDisk::new();
     disk.set_store_volume(VOLUME_BYTES);
     let storage = open_on(&disk);
@@ -28,7 +28,7 @@ fn remove<'a>(storage: &Storage, records: impl Iterator<Item = &'a (Revision, Re
     let revisions: Vec<Revision> = records.map(|(revision, _)| *revision).collect();
     for slice in revisions.chunks(100).chain([&[][..]; 2]) {
         let commit = Commit { removed: slice.to_vec(), ..at(1) };
-        storage.commit(&commit, Durability::Checkpoint).expect("removals have space");
+        storage.commit(&commit, Durability::Checkpoint).expect("removals fit on a full volume");
     }
 }
 
@@ -36,39 +36,40 @@ fn add(storage: &Storage, records: &[(Revision, Record)]) -> Result<(), Error> {
     storage.commit(&Commit { records: records.to_vec(), ..at(1) }, Durability::Checkpoint)
 }
 
-fn counted(storage: &Storage) -> Sizes {
-    storage.count_pages().and_then(|_| storage.sizes()).expect("a sound file")
+fn sizes_after_count(storage: &Storage) -> Sizes {
+    storage.count_pages().and_then(|_| storage.sizes()).expect("the file is intact")
 }
 
 #[test]
 fn large_records_get_the_space_of_single_free_pages_and_are_then_refused() {
-    let (_, storage) = on_volume();
+    let (_, storage) = open_on_volume();
     let records = noise([3900; 1300].into_iter().chain([20_000; 300]));
     let (small, large) = records.split_at(1300);
     add(&storage, small).unwrap();
     remove(&storage, small.iter().step_by(2));
-    let taken = 5 * large.chunks(5).take_while(|some| add(&storage, some).is_ok()).count();
-    assert!((130..300).contains(&taken), "{taken} large records");
+    let accepted = 5 * large.chunks(5).take_while(|batch| add(&storage, batch).is_ok()).count();
+    assert!((130..300).contains(&accepted), "{accepted} large records");
     assert!(storage.check().is_ok() && !storage.has_backlog());
-    assert_eq!(Model::read(&storage).unwrap().records.len(), 650 + taken);
+    assert_eq!(Model::read(&storage).unwrap().records.len(), 650 + accepted);
 }
 
 #[test]
 fn without_holes_a_full_store_frees_itself_and_uses_its_free_pages_again() {
     // Each case gives the new records' length, the run length of the removed old records, and how many new records must
     // fit.
-    for (length, run, least) in [(3900, 1, 500), (20_000, 650, 100), (20_000, 1, 0)] {
-        let (disk, storage) = on_volume();
+    for (length, run, min) in [(3900, 1, 500), (20_000, 650, 100), (20_000, 1, 0)] {
+        let (disk, storage) = open_on_volume();
         disk.disable_hole_punching();
         let records = noise([3900; 1300].into_iter().chain(vec![length; 5_000_000 / length]));
         let (old, new) = records.split_at(1300);
         add(&storage, old).unwrap();
         remove(&storage, old.chunks(run).step_by(2).flatten());
-        let each = 200_000 / length;
-        let taken = each * new.chunks(each).take_while(|some| add(&storage, some).is_ok()).count();
-        assert!((least..new.len()).contains(&taken), "{taken} records of {length}");
+        let batch_size = 200_000 / length;
+        let accepted = batch_size
+            * new.chunks(batch_size).take_while(|batch| add(&storage, batch).is_ok()).count();
+        assert!((min..new.len()).contains(&accepted), "{accepted} records of {length}");
         assert!(!storage.has_backlog());
-        assert_eq!(Model::read(&storage).unwrap().records.len(), 650 + taken);
+        assert_eq!(Model::read(&storage).unwrap().records.len(), 650 + accepted);
         remove(&storage, records.iter());
         assert!(storage.has_space_for(VOLUME_BYTES / 2, Margin::Data).unwrap());
     }
@@ -76,19 +77,19 @@ fn without_holes_a_full_store_frees_itself_and_uses_its_free_pages_again() {
 
 #[test]
 fn free_pages_stay_in_the_file_while_another_program_takes_all_free_space() {
-    let (disk, storage) = on_volume();
+    let (disk, storage) = open_on_volume();
     let records = noise(std::iter::repeat_n(3900, 1300));
     let (old, new) = records.split_at(1000);
     add(&storage, old).unwrap();
     remove(&storage, old[..950].iter());
     let mut size = VOLUME_BYTES;
-    for some in new.chunks(30) {
+    for batch in new.chunks(30) {
         for _ in 0..2 {
             size -= storage.available_bytes();
             disk.set_store_volume(size);
             assert!(!storage.has_space_for(VOLUME_BYTES, Margin::Data).unwrap());
         }
-        add(&storage, some).unwrap();
+        add(&storage, batch).unwrap();
         assert!(!storage.has_backlog());
     }
 }
@@ -99,7 +100,7 @@ fn neither_holes_nor_writes_without_space_cost_a_checkpoint_or_a_reader_any_row(
     let mut backlogs = 0;
     for seed in 0..6 {
         eprintln!("seed {seed}");
-        let (disk, mut storage) = on_volume();
+        let (disk, mut storage) = open_on_volume();
         let mut rng = Rng::new(seed);
         let mut workload = Workload::new(seed);
         let mut readers = VecDeque::new();
@@ -151,7 +152,7 @@ fn the_bytes_in_use_are_right_within_a_tenth_while_records_change_their_size() {
     for lengths in [[2050, 1980], [1980, 2050]] {
         let records = noise(lengths.into_iter().flat_map(|length| [length; 2000]));
         let (old, new) = records.split_at(2000);
-        let [(_, storage), (_, exact)] = [holding(old), holding(old)];
+        let [(_, storage), (_, exact)] = [store_with(old), store_with(old)];
         for (old, new) in old.chunks(50).zip(new.chunks(50)) {
             for store in [&storage, &exact] {
                 let removed = old.iter().map(|(revision, _)| *revision).collect();
@@ -163,11 +164,11 @@ fn the_bytes_in_use_are_right_within_a_tenth_while_records_change_their_size() {
                     .unwrap();
             }
             if storage.uncounted_bytes() > 0 {
-                counted(&storage);
+                sizes_after_count(&storage);
             }
-            let told = storage.sizes().unwrap().live_bytes;
-            let exact = counted(&exact).live_bytes;
-            assert!(told.abs_diff(exact) < exact / 10, "{told} for {exact}");
+            let estimate = storage.sizes().unwrap().live_bytes;
+            let exact = sizes_after_count(&exact).live_bytes;
+            assert!(estimate.abs_diff(exact) < exact / 10, "{estimate} for {exact}");
         }
     }
 }
@@ -178,9 +179,9 @@ fn the_size_of_a_copy_is_known_before_it_is_made() {
     // removals have left half empty.
     for (length, removals) in [(2200, 0), (1900, 40)] {
         let records = noise(std::iter::repeat_n(length, 2000));
-        let (_, storage) = holding(&records);
+        let (_, storage) = store_with(&records);
         (0..removals).for_each(|nth| remove(&storage, records.iter().skip(2 * nth).step_by(80)));
-        let known = counted(&storage).copy_bytes;
+        let known = sizes_after_count(&storage).copy_bytes;
         assert!(storage.bytes_for_copy().unwrap() > known);
         storage.defragment().unwrap();
         let Sizes { live_bytes, copy_bytes, .. } = storage.sizes().unwrap();
@@ -192,25 +193,25 @@ fn the_size_of_a_copy_is_known_before_it_is_made() {
 #[test]
 fn a_failed_rename_or_question_for_space_costs_only_the_copy() {
     let directory = tempfile::tempdir().unwrap();
-    let [here, away] = ["here", "away"].map(|name| directory.path().join(name));
-    std::fs::create_dir(&here).unwrap();
-    let (storage, _) = open(&here.join("db"));
+    let [original, renamed] = ["here", "away"].map(|name| directory.path().join(name));
+    std::fs::create_dir(&original).unwrap();
+    let (storage, _) = open(&original.join("db"));
     let mut workload = Workload::new(1);
     let copy = storage.begin_defragment().unwrap();
-    let failed = copy.finish(|| std::fs::remove_file(here.join("db.new")).is_ok()).unwrap_err();
+    let failed = copy.finish(|| std::fs::remove_file(original.join("db.new")).is_ok()).unwrap_err();
     assert!(failed.to_string().contains("put the copy in its place: No such"), "{failed}");
     workload.fill(&storage, 1, 5);
-    std::fs::rename(&here, &away).unwrap();
+    std::fs::rename(&original, &renamed).unwrap();
     let failed = storage.defragment().unwrap_err();
     assert!(failed.to_string().contains("ask for the free space: No such"), "{failed}");
     workload.fill(&storage, 1, 5);
     drop(storage);
-    workload.model.expect(&open(&away.join("db")).0);
+    workload.model.expect(&open(&renamed.join("db")).0);
 }
 
 #[test]
 fn a_read_error_at_any_point_of_an_open_is_damage() {
-    let (medium, storage) = holding(&noise(std::iter::repeat_n(1000, 20)));
+    let (medium, storage) = store_with(&noise(std::iter::repeat_n(1000, 20)));
     drop(storage);
     for readable in (0..).step_by(2048) {
         let medium = MemMedium::with_main(medium.main_bytes());

@@ -7,8 +7,8 @@ use crate::trees;
 fn only_a_cold_open_prefetches_and_a_count_samples_ever_fewer_leaves() {
     const LEAVES: usize = 25_000;
     let (disk, storage) = filled(0, 0);
-    let written = storage.writer().file.write(crate::Durability::Checkpoint, |writing| {
-        let mut table = writing.open_table(crate::file::RECORDS)?;
+    let written = storage.writer().file.write(crate::Durability::Checkpoint, |write_txn| {
+        let mut table = write_txn.open_table(crate::file::RECORDS)?;
         let mut end = table.upper_bound_mut(std::ops::Bound::Unbounded::<etched_mvcc::Revision>)?;
         for main in 0..LEAVES {
             end.insert_before(super::disk::at(main as i64), &[0; 2100][..])?;

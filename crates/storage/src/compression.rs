@@ -26,10 +26,10 @@ pub(crate) fn compress(out: &mut Vec<u8>, bytes: &[u8]) -> bool {
     out.resize(start + LENGTH_BYTES + get_maximum_output_size(bytes.len()), 0);
     let packed =
         compress_into(bytes, &mut out[start + LENGTH_BYTES..]).map(|block| LENGTH_BYTES + block);
-    let worth =
+    let accepted =
         packed.ok().filter(|packed| *packed <= bytes.len() - bytes.len() / MIN_SAVING_DIVISOR);
-    out.truncate(start + worth.unwrap_or(0));
-    worth.is_some()
+    out.truncate(start + accepted.unwrap_or(0));
+    accepted.is_some()
 }
 
 /// Decompresses a record into `buffer`.
@@ -54,16 +54,16 @@ mod tests {
 
     fn packed(bytes: &[u8]) -> Option<Vec<u8>> {
         let mut out = b"before".to_vec();
-        let worth = compress(&mut out, bytes);
+        let is_compressed = compress(&mut out, bytes);
         assert_eq!(&out[..6], b"before");
-        assert_eq!(out.len() > 6, worth);
-        worth.then(|| out.split_off(6))
+        assert_eq!(out.len() > 6, is_compressed);
+        is_compressed.then(|| out.split_off(6))
     }
 
     #[test]
     fn what_repeats_gets_shorter_and_comes_back() {
         let text = b"{\"name\":\"SETTING\",\"value\":\"v\"},".repeat(100);
-        let packed = packed(&text).expect("it repeats");
+        let packed = packed(&text).expect("repetitive text compresses");
         assert!(packed.len() < text.len() / 4);
         let mut buffer = vec![7; 10_000];
         assert_eq!(decompress(&packed, &mut buffer), Some(&text[..]));
@@ -81,9 +81,9 @@ mod tests {
 
     #[test]
     fn a_block_that_claims_more_than_it_can_hold_takes_no_memory() {
-        let claims = [&u32::MAX.to_le_bytes()[..], &[0; 100]].concat();
+        let oversized = [&u32::MAX.to_le_bytes()[..], &[0; 100]].concat();
         let mut buffer = Vec::new();
-        assert_eq!(decompress(&claims, &mut buffer), None);
+        assert_eq!(decompress(&oversized, &mut buffer), None);
         assert_eq!(buffer.capacity(), 0);
     }
 }

@@ -66,9 +66,13 @@ fn a_copy_needs_space_only_for_what_it_still_lacks() {
     let margin = disk.get().reserved;
     assert!((1_700_000..2 * MIB).contains(&(needed - margin)), "{needed}");
     let mut copy = storage.begin_defragment().unwrap();
-    for (lacking, fits) in [(1, false), (0, true), (500_000, false), (300_000, true)] {
-        disk.get().available = Some(needed - lacking);
-        assert_eq!(copy.step(if lacking == 0 { 300_000 } else { 1 }).is_ok(), fits, "{lacking}");
+    for (shortfall, fits) in [(1, false), (0, true), (500_000, false), (300_000, true)] {
+        disk.get().available = Some(needed - shortfall);
+        assert_eq!(
+            copy.step(if shortfall == 0 { 300_000 } else { 1 }).is_ok(),
+            fits,
+            "{shortfall}"
+        );
     }
     assert!(!copy.step_quickly().unwrap());
     assert_eq!(copy.records(), 100);
@@ -109,7 +113,7 @@ fn a_quick_step_ends_after_sixteen_slices() {
 
 #[test]
 fn a_copy_that_has_caught_up_much_is_synced_again_before_commits_wait() {
-    let [little, much] = [0, 3].map(|count| {
+    let [small_bytes, large_bytes] = [0, 3].map(|count| {
         let (disk, storage) = large(count);
         let copy = storage.begin_defragment().unwrap();
         let file = disk.get().copy.clone().unwrap();
@@ -118,5 +122,5 @@ fn a_copy_that_has_caught_up_much_is_synced_again_before_commits_wait() {
         // redb also syncs when the file grows.
         file.take_steps().matches("ws").count()
     });
-    assert!(little > 0 && much == 2 * little, "{little}, {much}");
+    assert!(small_bytes > 0 && large_bytes == 2 * small_bytes, "{small_bytes}, {large_bytes}");
 }

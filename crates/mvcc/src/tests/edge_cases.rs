@@ -25,10 +25,10 @@ fn a_transaction_at_which_etcd_would_panic_changes_nothing() {
     let mut rig = Rig::new();
     let unknown = RangeRequest { sort_target: 9, ..everything() };
     assert_eq!(rig.store.reader().range(&unknown).unwrap_err(), Error::UnknownSortTarget);
-    let mut wrong = txn(vec![Request::RequestPut(put("a", "")), Request::RequestRange(unknown)]);
-    assert_eq!(apply(&mut rig, &wrong), Err(Error::UnknownSortTarget));
-    wrong.success[1] = RequestOp::default();
-    assert_eq!(apply(&mut rig, &wrong), Err(Error::EmptyOperation));
+    let mut invalid = txn(vec![Request::RequestPut(put("a", "")), Request::RequestRange(unknown)]);
+    assert_eq!(apply(&mut rig, &invalid), Err(Error::UnknownSortTarget));
+    invalid.success[1] = RequestOp::default();
+    assert_eq!(apply(&mut rig, &invalid), Err(Error::EmptyOperation));
     assert_eq!(rig.store.current_revision(), 1);
 }
 
@@ -107,8 +107,8 @@ fn the_memory_of_records_and_of_an_index_is_estimated_from_their_bytes() {
     assert_eq!((long.0 - short.0, long.1 - short.1), (10, 10));
     assert_eq!(short.1, 1 + size_of::<crate::index::Entry>() + 4, "key, change and end of the key");
     let record = 9;
-    let place = size_of::<(Revision, Record)>();
-    assert_eq!(short.0, record + place + 32, "an allocation needs about 32 more bytes");
+    let slot_bytes = size_of::<(Revision, Record)>();
+    assert_eq!(short.0, record + slot_bytes + 32, "an allocation needs about 32 more bytes");
 }
 
 #[test]
@@ -128,20 +128,24 @@ fn only_a_small_transaction_is_answered_at_once() {
     rig.put("a", "a value that is longer than the fifty bytes which the reader may need");
     rig.put("b", "");
     let reader = rig.store.reader();
-    let at_once = |txn: &TxnRequest, bytes| reader.txn_if_small(txn, bytes).unwrap().is_some();
+    let is_served_inline =
+        |txn: &TxnRequest, bytes| reader.txn_if_small(txn, bytes).unwrap().is_some();
     let reads = |range, times| txn(vec![Request::RequestRange(range); times]);
-    assert!(at_once(&reads(everything(), 2), 1000));
-    assert!(!at_once(&reads(everything(), 3), 1000), "too many keys");
-    assert!(!at_once(&reads(everything(), 1), 50), "too many bytes");
+    assert!(is_served_inline(&reads(everything(), 2), 1000));
+    assert!(!is_served_inline(&reads(everything(), 3), 1000), "too many keys");
+    assert!(!is_served_inline(&reads(everything(), 1), 50), "too many bytes");
     let failure = reads(everything(), 1).success;
-    assert!(!at_once(&TxnRequest { failure, ..Default::default() }, 50));
+    assert!(!is_served_inline(&TxnRequest { failure, ..Default::default() }, 50));
     let count = RangeRequest { count_only: true, ..everything() };
-    assert!(at_once(&reads(count.clone(), 3), 0));
-    assert!(!at_once(&reads(RangeRequest { revision: 2, ..count }, 1), 1000), "an old revision");
+    assert!(is_served_inline(&reads(count.clone(), 3), 0));
+    assert!(
+        !is_served_inline(&reads(RangeRequest { revision: 2, ..count }, 1), 1000),
+        "an old revision"
+    );
     for (target, is_small) in [(CompareTarget::Mod, true), (CompareTarget::Value, false)] {
         let compare =
             vec![Compare { key: "a".into(), target: target as i32, ..Default::default() }];
-        assert_eq!(at_once(&TxnRequest { compare, ..Default::default() }, 50), is_small);
+        assert_eq!(is_served_inline(&TxnRequest { compare, ..Default::default() }, 50), is_small);
     }
 }
 
@@ -150,7 +154,7 @@ fn one_key_decides_a_large_compare_of_a_write_whichever_thread_reads_it() {
     let mut rig = Rig::new();
     let keys = 1000..2000;
     keys.clone().for_each(|key| rig.put(key.to_string(), key.to_string()));
-    let mut has_none = |value: i32| {
+    let mut no_key_has_value = |value: i32| {
         let compare = Compare {
             key: "1".into(),
             range_end: "2".into(),
@@ -161,6 +165,6 @@ fn one_key_decides_a_large_compare_of_a_write_whichever_thread_reads_it() {
         let request = TxnRequest { compare: vec![compare], ..txn(vec![delete("none")]) };
         rig.store.txn(&request, &mut rig.leases, ResponseMode::Full).unwrap().succeeded
     };
-    assert!(has_none(keys.end));
-    assert_eq!(keys.step_by(9).find(|value| has_none(*value)), None);
+    assert!(no_key_has_value(keys.end));
+    assert_eq!(keys.step_by(9).find(|value| no_key_has_value(*value)), None);
 }
