@@ -102,6 +102,15 @@ pub struct SweepProgress {
     pub finished: Option<i64>,
 }
 
+/// The counters that an entry can advance. Debug builds compare them before and after each entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Position {
+    revision: i64,
+    compact_revision: i64,
+    /// Number of row changes in the current batch.
+    rows: usize,
+}
+
 /// The sole writer of the replicated state.
 pub struct Applier {
     store: Store,
@@ -154,12 +163,62 @@ impl Applier {
         wants_response: bool,
     ) -> Result<ApplyResult, Fatal> {
         let mode = if wants_response { ResponseMode::Full } else { ResponseMode::Minimal };
+        let before = cfg!(debug_assertions).then(|| self.position());
         let response = match self.dispatch(index, caller, request, now, mode) {
             Ok(response) => Ok(response),
             Err(Failure::Refused(error)) => Err(error),
             Err(Failure::Fatal(reason)) => return Err(Fatal::Store { index, reason }),
         };
+        if let Some(before) = before {
+            self.assert_effects(index, before, &response);
+        }
         Ok(ApplyResult { response, notice: self.notice.take() })
+    }
+
+    fn position(&self) -> Position {
+        Position {
+            revision: self.store.current_revision(),
+            compact_revision: self.store.compact_revision(),
+            rows: self.commit.rows.len(),
+        }
+    }
+
+    /// Checks that the changes made by entry `index` agree with its response.
+    fn assert_effects(
+        &self,
+        index: u64,
+        before: Position,
+        response: &Result<ApplyResponse, Error>,
+    ) {
+        let after = self.position();
+        let Ok(response) = response else {
+            assert_eq!(after, before, "entry {index}: a rejected request changes nothing");
+            assert!(self.notice.is_none(), "entry {index}: a rejected request has no side effect");
+            return;
+        };
+        let added = after.revision - before.revision;
+        match response {
+            ApplyResponse::Put(_) => {
+                assert_eq!(added, 1, "entry {index}: a Put adds exactly one revision");
+            }
+            ApplyResponse::DeleteRange(response) => assert_eq!(
+                added,
+                i64::from(response.deleted > 0),
+                "entry {index}: a DeleteRange adds one revision if it deletes keys, and otherwise none"
+            ),
+            ApplyResponse::Txn(_) | ApplyResponse::LeaseRevoked => {
+                assert!(
+                    matches!(added, 0 | 1),
+                    "entry {index}: all changes of an entry share one revision"
+                );
+            }
+            _ => assert_eq!(added, 0, "entry {index}: only writes to keys add a revision"),
+        }
+        assert_eq!(
+            after.compact_revision > before.compact_revision,
+            matches!(response, ApplyResponse::Compacted { .. }),
+            "entry {index}: every compaction, and nothing else, raises the compact revision"
+        );
     }
 
     fn dispatch(
@@ -266,8 +325,8 @@ impl Applier {
         let persist =
             self.options.persists_checkpoints || self.state.cluster.read().version_at_least(3, 6);
         let mut lessor = self.state.lessor.lock();
-        for point in &request.checkpoints {
-            let row = lessor.checkpoint(point.id, point.remaining_ttl, persist, now);
+        for checkpoint in &request.checkpoints {
+            let row = lessor.checkpoint(checkpoint.id, checkpoint.remaining_ttl, persist, now);
             self.commit.rows.extend(row.map(|row| (Table::Lease, row.key, row.value)));
         }
         ApplyResponse::Done
@@ -277,7 +336,7 @@ impl Applier {
         use pb::alarm_request::AlarmAction;
         let member_id = request.member_id;
         let kind = request.alarm;
-        let one = pb::AlarmMember { member_id, alarm: kind };
+        let alarm_member = pb::AlarmMember { member_id, alarm: kind };
         let mut cluster = self.state.cluster.write();
         let (alarms, rows, notice) = match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Get) => (cluster.alarms_by_type(kind), Vec::new(), None),
@@ -285,10 +344,12 @@ impl Applier {
                 let rows = cluster.activate(member_id, kind);
                 let notice = Notice::AlarmRaised { member_id, kind };
                 let is_new = !rows.is_empty();
-                (vec![one], rows, is_new.then_some(notice))
+                (vec![alarm_member], rows, is_new.then_some(notice))
             }
             Ok(AlarmAction::Deactivate) => match cluster.deactivate(member_id, kind) {
-                Some(rows) => (vec![one], rows, Some(Notice::AlarmDisarmed { member_id, kind })),
+                Some(rows) => {
+                    (vec![alarm_member], rows, Some(Notice::AlarmDisarmed { member_id, kind }))
+                }
                 None => Default::default(),
             },
             // etcd crashes on an unknown action; our API never proposes one.
@@ -347,9 +408,13 @@ impl Applier {
             })?;
         }
         let changes = self.store.take_changes();
-        if let Some(floor) = changes.scheduled {
-            wakes.append(hub.notify_compacted(floor));
-            self.add_compaction_row(SCHEDULED_COMPACTION, floor);
+        debug_assert!(
+            changes.records.ends_with(&events),
+            "every event sent to watchers is also stored"
+        );
+        if let Some(compact_revision) = changes.scheduled {
+            wakes.append(hub.notify_compacted(compact_revision));
+            self.add_compaction_row(SCHEDULED_COMPACTION, compact_revision);
         }
         let record_bytes = changes.records.iter().map(|(_, record)| record.bytes.len()).sum();
         let commit =
@@ -372,11 +437,17 @@ impl Applier {
     /// Like [`Self::sweep`], but defers compactions after the one at `limit`. The limit must never decrease.
     pub fn sweep_to(&mut self, limit: i64, budget: usize) -> Option<SweepProgress> {
         let sweep = self.store.sweep_to(limit, budget)?;
+        debug_assert!(self.is_sweeping(), "records are removed only during a pending compaction");
+        debug_assert!(
+            sweep.finished <= self.pending_compaction,
+            "the finished compaction is never ahead of the scheduled one"
+        );
         let swept = SweepProgress { records: sweep.dropped.len(), finished: sweep.finished };
         self.commit.removed.extend(sweep.dropped);
         if let Some(finished) = sweep.finished {
             self.add_compaction_row(FINISHED_COMPACTION, finished);
-            self.pending_compaction = self.pending_compaction.filter(|floor| *floor > finished);
+            self.pending_compaction =
+                self.pending_compaction.filter(|compact_revision| *compact_revision > finished);
         }
         Some(swept)
     }
@@ -394,10 +465,10 @@ impl Applier {
         std::mem::take(&mut self.hash_jobs)
     }
 
-    /// Evicts the records up to `upto` from memory. Call this once the database file contains these records. Their
-    /// memory is freed when the result is dropped.
-    pub fn evict_flushed(&mut self, upto: Revision) -> etched_mvcc::FlushedRecords {
-        self.store.evict_flushed(upto)
+    /// Evicts the records up to `last_flushed` from memory. Call this once the database file contains these records.
+    /// Their memory is freed when the result is dropped.
+    pub fn evict_flushed(&mut self, last_flushed: Revision) -> etched_mvcc::FlushedRecords {
+        self.store.evict_flushed(last_flushed)
     }
 
     /// Size in bytes of the records not yet written to the database file.

@@ -57,12 +57,12 @@ pub fn with_decoded<T: Send>(
 /// Returns the plaintext password of an etcd 3.4 request. In that version, each member hashes the password itself.
 pub fn plaintext_password(request: &mut Request) -> Option<&mut String> {
     let Request::Auth(request) = request else { return None };
-    let (clear, hashed) = match &mut **request {
+    let (plaintext, hashed) = match &mut **request {
         AuthRequest::AuthUserAdd(user) => (&mut user.password, &user.hashed_password),
         AuthRequest::AuthUserChangePassword(user) => (&mut user.password, &user.hashed_password),
         _ => return None,
     };
-    (hashed.is_empty() && !clear.is_empty()).then_some(clear)
+    (hashed.is_empty() && !plaintext.is_empty()).then_some(plaintext)
 }
 
 /// Whether the entry has a [`plaintext_password`].

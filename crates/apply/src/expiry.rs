@@ -19,19 +19,19 @@ use crate::raft_request::{self, Request};
 /// grant would keep the expired lease alive forever.
 pub fn regranted_leases(unapplied: impl Iterator<Item = Bytes>) -> BTreeSet<i64> {
     let mut revoked = BTreeSet::new();
-    let mut replaced = BTreeSet::new();
+    let mut regranted = BTreeSet::new();
     for data in unapplied
         .filter(|data| raft_request::is_lease_revoke(data) || raft_request::is_lease_grant(data))
     {
         match raft_request::decode(data).ok().and_then(|decoded| decoded.request) {
             Some(Request::LeaseRevoke(revoke)) => _ = revoked.insert(revoke.id),
             Some(Request::LeaseGrant(grant)) if revoked.contains(&grant.id) => {
-                replaced.insert(grant.id);
+                regranted.insert(grant.id);
             }
             _ => {}
         }
     }
-    replaced
+    regranted
 }
 
 /// The ids of the leases that `unapplied` grants or revokes, in ascending order.

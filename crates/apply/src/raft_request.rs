@@ -243,8 +243,9 @@ fn header_len(id: u64, caller: &Caller) -> usize {
 /// Whether an entry from [`encode`] may add a lot of unflushed data to memory. Deletions are excluded, because they add
 /// only their keys, and must succeed on a full disk.
 pub fn adds_data(mut data: &[u8]) -> bool {
-    let growing = [RequestKind::Put, RequestKind::Txn, RequestKind::LeaseGrant];
-    decode_key(&mut data).is_ok_and(|(tag, _)| growing.iter().any(|field| *field as u32 == tag))
+    let growing_kinds = [RequestKind::Put, RequestKind::Txn, RequestKind::LeaseGrant];
+    decode_key(&mut data)
+        .is_ok_and(|(tag, _)| growing_kinds.iter().any(|field| *field as u32 == tag))
 }
 
 /// Whether an entry from [`encode`] revokes a lease.
@@ -310,7 +311,7 @@ pub fn decode(mut data: Bytes) -> Result<DecodedEntry, DecodeError> {
 /// Fails only for an entry that etcd cannot decode either. etcd panics on such an entry.
 pub fn decode_as_etcd(data: &[u8]) -> Result<DecodedEntry, Malformed> {
     let message = Schema::get().find("etcdserverpb.InternalRaftRequest");
-    let mut data = as_go::rewrite(message.expect("it is in the schema"), data)?;
+    let mut data = as_go::rewrite(message.expect("the message is in the schema"), data)?;
     let mut bodies: BTreeMap<u32, BytesMut> = BTreeMap::new();
     let read = || {
         let mut old_id = 0;
@@ -361,10 +362,11 @@ mod tests {
             ..Default::default()
         };
         let bytes = encode_message(77, RequestKind::Put, &put);
-        let whole = pb::InternalRaftRequest::decode(bytes.clone()).expect("an InternalRaftRequest");
-        assert_eq!(whole.put.as_ref(), Some(&put));
-        assert_eq!(whole.header.as_ref().map(|header| header.id), Some(77));
-        let decoded = decode(bytes).expect("an entry");
+        let internal = pb::InternalRaftRequest::decode(bytes.clone())
+            .expect("the entry is an InternalRaftRequest");
+        assert_eq!(internal.put.as_ref(), Some(&put));
+        assert_eq!(internal.header.as_ref().map(|header| header.id), Some(77));
+        let decoded = decode(bytes).expect("the entry decodes");
         let expected = DecodedEntry {
             id: 77,
             caller: Caller::default(),
@@ -378,25 +380,26 @@ mod tests {
     fn the_header_says_who_asks_and_nothing_of_nobody() {
         let header = |caller: &Caller| {
             let bytes = encode_with_caller(77, caller, RequestKind::DeleteRange, b"");
-            assert_eq!(decode(bytes.clone()).expect("an entry").caller, *caller);
-            let whole = pb::InternalRaftRequest::decode(bytes).expect("an InternalRaftRequest");
-            whole.header.expect("a header")
+            assert_eq!(decode(bytes.clone()).expect("the entry decodes").caller, *caller);
+            let internal = pb::InternalRaftRequest::decode(bytes)
+                .expect("the entry is an InternalRaftRequest");
+            internal.header.expect("the request has a header")
         };
         let root = header(&Caller { username: "root".to_owned(), revision: 300 });
         assert_eq!((&root.username[..], root.auth_revision, root.id), ("root", 300, 77));
-        let nobody = header(&Caller::default());
-        assert_eq!(nobody, pb::RequestHeader { id: 77, ..Default::default() });
-        let nameless = header(&Caller { username: String::new(), revision: 1 });
-        assert_eq!(nameless.auth_revision, 1);
+        let anonymous = header(&Caller::default());
+        assert_eq!(anonymous, pb::RequestHeader { id: 77, ..Default::default() });
+        let without_name = header(&Caller { username: String::new(), revision: 1 });
+        assert_eq!(without_name.auth_revision, 1);
     }
 
     #[test]
     fn a_request_of_a_newer_version_is_told_from_one_without_effect() {
         let unknown = |message: pb::InternalRaftRequest| {
-            decode(message.encode_to_vec().into()).expect("an entry").unknown
+            decode(message.encode_to_vec().into()).expect("the entry decodes").unknown
         };
         let newer = Bytes::from_static(b"\xc2\x57\x00");
-        assert_eq!(decode(newer).expect("an entry").unknown, Some(1400));
+        assert_eq!(decode(newer).expect("the entry decodes").unknown, Some(1400));
         let range = pb::InternalRaftRequest {
             range: Some(pb::RangeRequest::default()),
             ..Default::default()
@@ -407,18 +410,22 @@ mod tests {
     #[test]
     fn every_field_number_is_that_of_the_generated_message() {
         let entry = |field| encode(1, field, &[]);
-        let whole =
-            |field| pb::InternalRaftRequest::decode(entry(field)).expect("an InternalRaftRequest");
-        assert!(whole(RequestKind::Txn).txn.is_some());
-        assert!(whole(RequestKind::Compaction).compaction.is_some());
-        assert!(whole(RequestKind::LeaseGrant).lease_grant.is_some());
-        assert!(whole(RequestKind::LeaseRevoke).lease_revoke.is_some());
-        assert!(whole(RequestKind::LeaseCheckpoint).lease_checkpoint.is_some());
-        assert!(whole(RequestKind::DeleteRange).delete_range.is_some());
-        assert!(whole(RequestKind::Alarm).alarm.is_some());
-        assert!(whole(RequestKind::ClusterVersionSet).cluster_version_set.is_some());
-        assert!(whole(RequestKind::ClusterMemberAttrSet).cluster_member_attr_set.is_some());
-        assert!(whole(RequestKind::DowngradeInfoSet).downgrade_info_set.is_some());
+        let decode_internal = |field| {
+            pb::InternalRaftRequest::decode(entry(field))
+                .expect("the entry is an InternalRaftRequest")
+        };
+        assert!(decode_internal(RequestKind::Txn).txn.is_some());
+        assert!(decode_internal(RequestKind::Compaction).compaction.is_some());
+        assert!(decode_internal(RequestKind::LeaseGrant).lease_grant.is_some());
+        assert!(decode_internal(RequestKind::LeaseRevoke).lease_revoke.is_some());
+        assert!(decode_internal(RequestKind::LeaseCheckpoint).lease_checkpoint.is_some());
+        assert!(decode_internal(RequestKind::DeleteRange).delete_range.is_some());
+        assert!(decode_internal(RequestKind::Alarm).alarm.is_some());
+        assert!(decode_internal(RequestKind::ClusterVersionSet).cluster_version_set.is_some());
+        assert!(
+            decode_internal(RequestKind::ClusterMemberAttrSet).cluster_member_attr_set.is_some()
+        );
+        assert!(decode_internal(RequestKind::DowngradeInfoSet).downgrade_info_set.is_some());
     }
 
     #[test]
@@ -448,7 +455,7 @@ mod tests {
     fn as_etcd(bytes: &[&[u8]]) -> DecodedEntry {
         let bytes = bytes.concat();
         assert!(decode(Bytes::copy_from_slice(&bytes)).is_err(), "it is of the usual shape");
-        decode_as_etcd(&bytes).expect("etcd reads it")
+        decode_as_etcd(&bytes).expect("etcd's decoder accepts the entry")
     }
 
     fn put(key: &'static str, value: &'static str) -> pb::PutRequest {
@@ -478,7 +485,7 @@ mod tests {
             etched_consensus::Entry { data, ..Default::default() }
         };
         let depth = |decoded: Option<DecodedEntry>| {
-            let Some(Request::Txn(mut txn)) = decoded.expect("an entry").request else {
+            let Some(Request::Txn(mut txn)) = decoded.expect("the entry decodes").request else {
                 panic!("a transaction")
             };
             let mut depth = 1;
@@ -491,15 +498,15 @@ mod tests {
         };
         for deep in [txn::DEPTH_MAX, txn::DEPTH_MAX + 1, DEEPEST] {
             let found = crate::entry::with_decoded(&entry(deep), depth);
-            assert_eq!(found.expect("etcd reads it"), deep);
+            assert_eq!(found.expect("etcd's decoder accepts the entry"), deep);
         }
         let found = crate::entry::with_decoded(&entry(DEEPEST), |decoded| {
             drop(decoded);
             Ok(())
         });
-        found.expect("there is room to let go of it");
+        found.expect("the stack is large enough to drop the request");
         let error = crate::entry::with_decoded(&entry(DEEPEST + 1), depth);
-        let error = error.expect_err("etcd does not read it").to_string();
+        let error = error.expect_err("etcd's decoder rejects the entry").to_string();
         assert!(error.ends_with("proto: exceeded maximum recursion depth"), "{error}");
     }
 

@@ -95,12 +95,14 @@ mod tests {
     #[test]
     fn each_key_of_a_lease_is_checked_once_however_many_there_are() {
         let options = etched_lease::Options { min_ttl: 1, checkpoints: None };
-        let lessor = Mutex::new(Lessor::restore::<Bytes, Bytes>(options, []).expect("no rows"));
+        let lessor = Mutex::new(
+            Lessor::restore::<Bytes, Bytes>(options, []).expect("an empty table restores"),
+        );
         for (lease, count) in [(1, 0), (2, KEYS_PER_LOCK), (3, 2 * KEYS_PER_LOCK + 1)] {
             let mut locked = lessor.lock();
-            locked.grant(lease, 60, Duration::ZERO).expect("a new lease");
+            locked.grant(lease, 60, Duration::ZERO).expect("the lease id is unused");
             for nth in 0..count {
-                locked.attach(&format!("{lease}/{nth}").into(), lease).expect("a lease");
+                locked.attach(&format!("{lease}/{nth}").into(), lease).expect("the lease exists");
             }
             drop(locked);
             let mut seen = std::collections::BTreeSet::new();

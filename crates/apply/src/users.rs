@@ -119,7 +119,14 @@ impl Users {
             _ => {
                 let request = with_hashed_password(request.clone(), index);
                 let mut store = self.store.write();
-                let rows = apply_change(&mut store, &request)?;
+                let result = apply_change(&mut store, &request);
+                let is_unchanged =
+                    store.revision() == self.revision() && store.is_enabled() == self.is_enabled();
+                assert!(
+                    is_unchanged || result.as_ref().is_ok_and(|rows| !rows.is_empty()),
+                    "entry {index}: every change of the auth state is written to the database"
+                );
+                let rows = result?;
                 self.revision.store(store.revision(), Ordering::Release);
                 self.enabled.store(store.is_enabled(), Ordering::Release);
                 Ok((AuthResponse::Done, rows))
@@ -160,17 +167,18 @@ pub fn permission_for(request: &Request) -> Option<Action<'_>> {
 fn with_hashed_password(mut request: AuthRequest, index: u64) -> AuthRequest {
     /// The default of `--bcrypt-cost`.
     const COST: u32 = 10;
-    let (name, clear, hashed) = match &mut request {
+    let (name, plaintext, hashed) = match &mut request {
         AuthRequest::AuthUserAdd(user) => (&user.name, &user.password, &mut user.hashed_password),
         AuthRequest::AuthUserChangePassword(user) => {
             (&user.name, &user.password, &mut user.hashed_password)
         }
         _ => return request,
     };
-    if hashed.is_empty() && !clear.is_empty() {
+    if hashed.is_empty() && !plaintext.is_empty() {
         let mut bytes = index.to_be_bytes().into_iter().chain(name.bytes());
         let salt = std::array::from_fn(|_| bytes.next().unwrap_or(0));
-        let hash = bcrypt::hash_with_salt(clear, COST, salt).expect("a cost that bcrypt has");
+        let hash = bcrypt::hash_with_salt(plaintext, COST, salt)
+            .expect("the cost is in bcrypt's valid range");
         *hashed = BASE64_STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA));
     }
     request

@@ -137,19 +137,20 @@ mod tests {
         bytes.extend_from_slice(&[0x28, 0, 0x32, 0, 0x38, 0, 0x48, 0]);
         let entry = Entry { data: bytes.into(), ..Default::default() };
         let found = with_decoded(&entry, Ok);
-        Ok(found.map_err(|fatal| fatal.to_string())?.expect("it is not empty"))
+        Ok(found.map_err(|fatal| fatal.to_string())?.expect("the entry is not empty"))
     }
 
     #[test]
     fn attributes_and_version_are_read_as_the_requests_of_today() {
         let json = r#"{"name":"default","clientURLs":["http://a:1"]}"#;
-        let found = decoded("/0/members/8e9e05c52164694d/attributes", json).expect("known");
+        let found = decoded("/0/members/8e9e05c52164694d/attributes", json)
+            .expect("the request is supported");
         assert_eq!(found.id, 133);
         let Some(Request::ClusterMemberAttrSet(set)) = found.request else { panic!("attributes") };
-        let attributes = set.member_attributes.expect("attributes");
+        let attributes = set.member_attributes.expect("the request has attributes");
         assert_eq!((set.member_id, &attributes.name[..]), (0x8e9e05c52164694d, "default"));
         assert_eq!(attributes.client_urls, ["http://a:1"]);
-        let found = decoded("/0/version", "3.5.0").expect("known");
+        let found = decoded("/0/version", "3.5.0").expect("the request is supported");
         let Some(Request::ClusterVersionSet(set)) = found.request else { panic!("version") };
         assert_eq!(set.ver, "3.5.0");
     }
@@ -159,7 +160,7 @@ mod tests {
         for (path, value) in
             [("/0/key", "v"), ("/0/members/x/attributes", "{}"), ("/0/members/1/attributes", "[")]
         {
-            let error = decoded(path, value).expect_err("unknown");
+            let error = decoded(path, value).expect_err("the request is unsupported");
             assert!(error.contains("holds request 2,"), "{error}");
         }
     }

@@ -55,7 +55,7 @@ fn a_batch_is_one_change_of_the_file() {
 #[test]
 fn under_alarm_nospace_new_data_is_refused_and_deletions_are_not() {
     let mut member = Member::new();
-    let raised = member.apply(alarm(Activate)).notice.expect("the log says it");
+    let raised = member.apply(alarm(Activate)).notice.expect("a new alarm produces a notice");
     assert!(matches!(*raised, Notice::AlarmRaised { member_id: 7, .. }));
     assert!(member.apply(alarm(Activate)).notice.is_none(), "it is raised already");
     assert_eq!(member.refused(put("a", 0)), Error::NoSpace);
@@ -128,13 +128,13 @@ fn a_compaction_is_stored_when_it_is_applied_and_again_when_it_is_swept() {
     member.accept([compaction(150)]);
     assert_eq!(member.finish_batch().commit.rows, [row(SCHEDULED_COMPACTION, 150)]);
     drop(member.applier.take_hash_jobs());
-    assert_eq!(member.applier.sweep(1).expect("work").finished, None);
+    assert_eq!(member.applier.sweep(1).expect("a compaction is pending").finished, None);
     // A second compaction is applied while the first compaction is still removing records.
     member.accept([compaction(201)]);
     member.finish_batch();
     drop(member.applier.take_hash_jobs());
     while member.applier.is_sweeping() {
-        member.applier.sweep(1).expect("work is left");
+        member.applier.sweep(1).expect("the compaction is unfinished");
     }
     assert_eq!(member.finish_batch().commit.rows.last(), Some(&row(FINISHED_COMPACTION, 201)));
 }
@@ -156,7 +156,12 @@ fn each_deletion_of_a_transaction_is_visited_also_in_nested_ones() {
 fn an_entry_says_whether_it_revokes_a_lease_and_may_have_the_old_id() {
     assert!(raft_request::is_lease_revoke(&raft_request::encode(1, RequestKind::LeaseRevoke, &[])));
     assert!(!raft_request::is_lease_revoke(&raft_request::encode(1, RequestKind::Put, &[])));
-    assert_eq!(raft_request::decode(Bytes::from_static(b"\x08\x07\x22\x00")).expect("a put").id, 7);
+    assert_eq!(
+        raft_request::decode(Bytes::from_static(b"\x08\x07\x22\x00"))
+            .expect("the Put request decodes")
+            .id,
+        7
+    );
 }
 
 #[test]

@@ -26,13 +26,13 @@ fn get_role(role: &str) -> Request {
     auth(AuthRequest::AuthRoleGet(pb::AuthRoleGetRequest { role: role.to_owned() }))
 }
 
-fn may_write_a() -> Permission {
+fn write_permission_for_a() -> Permission {
     let perm_type = permission::Type::Readwrite as i32;
     Permission { perm_type, key: "a".into(), ..Default::default() }
 }
 
 /// Authentication is enabled. The user and the role `app` may write the key `a`. The key `b` has lease 5.
-fn guarded() -> Member {
+fn member_with_auth() -> Member {
     let mut member = Member::new();
     for name in ["root", "app"].map(str::to_owned) {
         let options = Some(UserAddOptions { no_password: true });
@@ -41,7 +41,10 @@ fn guarded() -> Member {
         let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
         member.accept([auth(AuthRequest::AuthUserGrantRole(role))]);
     }
-    let perm = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm: Some(may_write_a()) };
+    let perm = pb::AuthRoleGrantPermissionRequest {
+        name: "app".into(),
+        perm: Some(write_permission_for_a()),
+    };
     member.accept([auth(AuthRequest::AuthRoleGrantPermission(perm)), grant(5), put("b", 5)]);
     assert!(!member.state.users.is_enabled());
     member.accept([auth(AuthRequest::AuthEnable(pb::AuthEnableRequest {}))]);
@@ -66,7 +69,7 @@ fn names(names: &[&str]) -> AuthResponse {
 
 #[test]
 fn a_user_writes_only_permitted_keys_also_through_a_lease() {
-    let mut member = guarded();
+    let mut member = member_with_auth();
     assert_eq!(member.refused(put("a", 0)), Error::UserEmpty);
     sign_in(&mut member, "app");
     member.accept([put("a", 0)]);
@@ -76,12 +79,12 @@ fn a_user_writes_only_permitted_keys_also_through_a_lease() {
 
 #[test]
 fn a_user_reads_only_its_own_roles() {
-    let mut member = guarded();
+    let mut member = member_with_auth();
     sign_in(&mut member, "app");
     assert_eq!(auth_response(&mut member, get_user("app")), names(&["app"]));
     assert_eq!(
         auth_response(&mut member, get_role("app")),
-        AuthResponse::Permissions(vec![may_write_a()])
+        AuthResponse::Permissions(vec![write_permission_for_a()])
     );
     for request in [get_user("root"), get_role("root"), add_role("other")] {
         assert_eq!(member.refused(request), Error::PermissionDenied);
@@ -90,12 +93,12 @@ fn a_user_reads_only_its_own_roles() {
 
 #[test]
 fn the_member_hears_whether_a_request_has_changed_users_or_roles() {
-    let mut member = guarded();
+    let mut member = member_with_auth();
     sign_in(&mut member, "root");
     let list = || auth(AuthRequest::AuthUserList(pb::AuthUserListRequest {}));
     assert_eq!(auth_response(&mut member, list()), names(&["app", "root"]));
     for (request, expected) in [(list(), false), (add_role("other"), true)] {
-        let notice = member.apply(request).notice.expect("a notice");
+        let notice = member.apply(request).notice.expect("an auth request produces a notice");
         assert!(matches!(*notice, Notice::Auth { changed, .. } if changed == expected));
     }
 }

@@ -56,9 +56,9 @@ impl Member {
 
     pub(crate) fn with(options: Options) -> Self {
         let (store, _) = Store::open_indexed(Arc::new(NoRecords), CompactState::default(), [])
-            .expect("an empty store");
+            .expect("an empty store opens");
         let leases = etched_lease::Options { min_ttl: 1, checkpoints: None };
-        let lessor = Lessor::restore::<Bytes, Bytes>(leases, []).expect("no leases");
+        let lessor = Lessor::restore::<Bytes, Bytes>(leases, []).expect("an empty table restores");
         let state = ReplicatedState {
             reader: store.reader(),
             hub: Arc::new(Hub::new(store.current_revision(), 0).0),
@@ -73,21 +73,23 @@ impl Member {
     pub(crate) fn apply(&mut self, request: Request) -> ApplyResult {
         self.index += 1;
         let result = self.applier.apply(self.index, &self.caller, request, Duration::ZERO, true);
-        result.expect("a working store")
+        result.expect("the store does not fail")
     }
 
     pub(crate) fn accept(&mut self, requests: impl IntoIterator<Item = Request>) {
         for request in requests {
-            self.apply(request).response.expect("it is accepted");
+            self.apply(request).response.expect("the request is accepted");
         }
     }
 
     pub(crate) fn refused(&mut self, request: Request) -> Error {
-        self.apply(request).response.expect_err("it is refused")
+        self.apply(request).response.expect_err("the request is rejected")
     }
 
     pub(crate) fn finish_batch(&mut self) -> BatchChanges {
-        self.applier.finish_batch(Applied { index: self.index, term: 1 }).expect("a working store")
+        self.applier
+            .finish_batch(Applied { index: self.index, term: 1 })
+            .expect("the store does not fail")
     }
 }
 
