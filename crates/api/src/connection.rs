@@ -253,7 +253,7 @@ async fn serve_with_hyper<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let ending = Arc::clone(&frontend);
+    let own_frontend = Arc::clone(&frontend);
     let is_peer = connection.is_peer();
     let builder = builder(&frontend.config, &connection);
     let upgraded = connection.upgraded.clone();
@@ -269,7 +269,7 @@ where
         result = gather_writes::run_buffered(&socket, connection.as_mut()) => {
             return match upgraded.take() {
                 Some(call) if result.is_ok() => {
-                    let serving = serve_websocket(&ending, call, &socket, stop);
+                    let serving = serve_websocket(&own_frontend, call, &socket, stop);
                     Box::pin(serving).await
                 }
                 _ => result,
@@ -278,7 +278,7 @@ where
         () = wait_for_stop(stop.clone()) => connection.as_mut().graceful_shutdown(),
     }
     let rest = gather_writes::run_buffered(&socket, connection);
-    match tokio::time::timeout(drain_timeout(&ending, is_peer), rest).await {
+    match tokio::time::timeout(drain_timeout(&own_frontend, is_peer), rest).await {
         Ok(result) => result,
         Err(_) => Ok(()),
     }

@@ -30,18 +30,26 @@ impl KeptState {
         let member = &frontend.latest().member;
         let tokens = member.auth.copy_tokens();
         let is_published = member.lifecycle.is_published();
-        Self { frontend, tokens, is_published, taken_at: clock::now(), uptime: member.now() }
+        Self {
+            frontend,
+            tokens,
+            is_published,
+            taken_at: clock::now(),
+            uptime: member.lifecycle.now(),
+        }
     }
 
     /// The watches, which the next run must resume before it replays its log.
     pub fn watches(&self) -> KeptWatches {
-        KeptWatches::new(&self.frontend.latest().member)
+        let api = self.frontend.latest();
+        KeptWatches::new(&api.member.hub, &api.member.auth)
     }
 
     /// Restores the state into a member that has replayed its log but has not started its raft thread, and makes that
     /// member the latest run.
     pub fn restore(self, member: &Arc<MemberState>) -> Arc<Frontend> {
-        let later = (self.uptime + clock::since(self.taken_at)).saturating_sub(member.now());
+        let later =
+            (self.uptime + clock::since(self.taken_at)).saturating_sub(member.lifecycle.now());
         member.auth.restore_tokens(self.tokens, later);
         member.raft.adopt_waiters(&self.frontend.latest().member.raft);
         if self.is_published {

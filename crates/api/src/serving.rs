@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_member::cluster::publish;
-use etched_member::lifecycle::{Impairment, Phase, StopReason, Transition};
+use etched_member::lifecycle::{Impairment, Lifecycle, Phase, StopReason, Transition};
 use etched_member::network_thread;
 use etched_member::peers::longest_connected;
 use etched_member::raft::interface::event::Event;
@@ -96,13 +96,13 @@ pub async fn end_service(
 pub(crate) fn delay_stop(frontend: &Frontend) -> impl Sized + use<> {
     // The order keeps the difference of the two counts from falling below the number of early calls.
     let pending = frontend.locking.subscribe();
-    let late =
-        is_stop_requested(&frontend.latest().member).then(|| frontend.late_locking.subscribe());
+    let late = is_stop_requested(&frontend.latest().member.lifecycle)
+        .then(|| frontend.late_locking.subscribe());
     (late, pending)
 }
 
-fn is_stop_requested(member: &MemberState) -> bool {
-    member.lifecycle.phase().stop_reason() == Some(StopReason::Requested)
+fn is_stop_requested(lifecycle: &Lifecycle) -> bool {
+    lifecycle.phase().stop_reason() == Some(StopReason::Requested)
 }
 
 /// Signals `stop` to listeners and connections, and ends the watches and the calls that wait for a restart.
@@ -117,15 +117,17 @@ pub fn abort_service(frontend: &Frontend, stop: &watch::Sender<bool>) {
 /// Transfers leadership if this member is the leader and another voter is connected.
 async fn transfer_leadership(member: &MemberState, pause: &impl AsyncFn(Duration)) {
     let reason = member.lifecycle.phase().stop_reason();
-    if !member.is_leader() || matches!(reason, Some(StopReason::Removed | StopReason::Snapshot)) {
+    if !member.raft.is_leader()
+        || matches!(reason, Some(StopReason::Removed | StopReason::Snapshot))
+    {
         return;
     }
-    let Some(to) = longest_connected(member) else { return };
+    let Some(to) = longest_connected(&member.cluster, &member.peers) else { return };
     let deadline = clock::now() + member.config.request_timeout();
     member.raft.send(Event::Resign(to));
-    while !member.is_following() {
+    while !member.raft.is_following() {
         // When all members stop together, no peer is left to take over.
-        if clock::now() >= deadline || longest_connected(member).is_none() {
+        if clock::now() >= deadline || longest_connected(&member.cluster, &member.peers).is_none() {
             tracing::warn!("leadership transfer failed");
             return;
         }
@@ -141,8 +143,8 @@ async fn wait_for_locks(
     pause: &impl AsyncFn(Duration),
 ) {
     while is_pending()
-        && is_stop_requested(member)
-        && member.is_following()
+        && is_stop_requested(&member.lifecycle)
+        && member.raft.is_following()
         && clock::now() < deadline
     {
         pause(member.config.heartbeat_interval / 10).await;

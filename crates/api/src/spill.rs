@@ -66,7 +66,7 @@ impl SpillStore for SpillFile {
         let member = member.ok_or_else(|| io::Error::other("the member has stopped"))?;
         let path = member.config.paths().member.join(format!("answer-{:x}", member.raft.next_id()));
         let file = self.open(&member.store.pins, &path)?;
-        Ok(Box::new(file.write(member.disk_available_bytes(), bytes, part)?))
+        Ok(Box::new(file.write(member.space.disk_available_bytes(), bytes, part)?))
     }
 }
 

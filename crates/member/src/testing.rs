@@ -129,7 +129,8 @@ pub async fn propose(
     kind: RequestKind,
     message: &impl Message,
 ) -> Option<i64> {
-    let outcome = member.propose(NoCredentials, kind, &message.encode_to_vec()).await.ok()?;
+    let outcome =
+        member.proposals.submit(NoCredentials, kind, &message.encode_to_vec()).await.ok()?;
     let response = match outcome.result {
         Err(Error::NoSpace) => return None,
         result => result.expect("nothing else in this workload is refused"),

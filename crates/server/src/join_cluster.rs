@@ -23,7 +23,11 @@ pub(crate) fn warn_if_peer_urls_differ(member: &MemberState) {
             "this member listens for peers only on loopback, but the other members connect to another address"
         );
     }
-    let Some(stored) = setting_warnings::other_stored_peer_urls(member) else { return };
+    let Some(stored) =
+        setting_warnings::other_stored_peer_urls(&member.config, &member.cluster, member.member_id)
+    else {
+        return;
+    };
     let id = member.member_id;
     let given = member.config.advertise_peer_urls.join(",");
     tracing::warn!(

@@ -163,7 +163,7 @@ impl Member {
     /// Returns the leader and the term, as this member sees them.
     fn sees(&self) -> (Option<MemberId>, u64) {
         let term = self.state().raft.log_position().term;
-        (self.state().leader(), term)
+        (self.state().raft.leader(), term)
     }
 }
 
@@ -222,7 +222,7 @@ impl Cluster {
         for member in &members {
             runtime.block_on(member.handle.ready());
         }
-        let leader = members.iter().position(|member| member.state().is_leader()).unwrap();
+        let leader = members.iter().position(|member| member.state().raft.is_leader()).unwrap();
         Self { members, leader, runtime, _directory: directory }
     }
 
@@ -298,11 +298,11 @@ fn a_leader_whose_disk_stalled_ends_no_lease_whose_renewals_it_could_not_answer(
     assert!(cluster.is_done(&mut last, PATIENCE));
     let member = cluster.leader().state();
     let began = Instant::now();
-    let renewed = member.internals().lessor.lock().renew(7, member.now());
+    let renewed = member.internals().lessor.lock().renew(7, member.lifecycle.now());
     assert_eq!(renewed.map(|renewed| renewed.ttl), Ok(2), "it has not run out, nor been revoked");
     // Stop renewing, so that the lease expires. Meanwhile the followers must keep committing writes, although the
     // leader's disk is still stalled.
-    while member.lessor().time_to_live(7, member.now(), false).is_some() {
+    while member.leases.lessor().time_to_live(7, member.lifecycle.now(), false).is_some() {
         assert!(began.elapsed() < PATIENCE, "it lives for ever");
         for follower in cluster.followers() {
             assert!(cluster.is_done(&mut follower.put("key"), PATIENCE));
@@ -324,7 +324,7 @@ fn what_a_long_lease_has_to_go_does_not_start_anew_with_another_leader() {
     // The lease's remaining TTL in seconds, according to the leader.
     let left = |member: &Member| {
         let state = member.state();
-        let lease = state.lessor().time_to_live(7, state.now(), false);
+        let lease = state.leases.lessor().time_to_live(7, state.lifecycle.now(), false);
         lease.and_then(|lease| lease.remaining)
     };
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };

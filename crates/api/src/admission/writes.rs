@@ -142,18 +142,18 @@ pub(crate) struct ProposalQueue {
 impl ProposalQueue {
     pub(crate) fn new(member: Arc<MemberState>) -> Self {
         let watched = Arc::clone(&member);
-        let turns = FairSemaphore::new(Window::new(member.raft.budgets, move || {
-            watched.flusher_is_behind()
+        let semaphore = FairSemaphore::new(Window::new(member.raft.budgets, move || {
+            watched.backlog.flusher_is_behind()
         }));
-        Self { member, semaphore: turns }
+        Self { member, semaphore }
     }
 
     /// Waits for a permit, and proposes a request. `work` is the number of bytes that applying the request will read
     /// and delete.
     ///
     /// # Errors
-    /// Returns the errors of [`MemberState::propose`], or [`Error::TooManyRequests`].
-    pub(crate) async fn propose(
+    /// Returns the errors of `Proposals::submit`, or [`Error::TooManyRequests`].
+    pub(crate) async fn execute(
         &self,
         mut origin: CallContext,
         credentials: impl HasCredentials,
@@ -173,9 +173,9 @@ impl ProposalQueue {
         let mut proposed = ProposalGuard { member: &self.member, permit: Some(permit) };
         let began = Instant::now();
         let outcome = if origin.waits_since.is_none() {
-            self.member.propose(credentials, kind, body).await
+            self.member.proposals.submit(credentials, kind, body).await
         } else {
-            let proposing = Box::pin(self.member.propose(credentials, kind, body));
+            let proposing = Box::pin(self.member.proposals.submit(credentials, kind, body));
             Box::pin(self.with_deadline(&mut origin, proposing)).await.flatten()
         };
         let is_refused = matches!(
@@ -230,7 +230,7 @@ impl ProposalQueue {
         let progress = since.max(self.semaphore.0.lock().policy.last_outcome);
         let deadline = Some(progress + self.member.config.request_timeout());
         loop {
-            match with_deadline(deadline, self.member.wait_for_linearizable_read()).await {
+            match with_deadline(deadline, self.member.reads.wait_for_linearizable_read()).await {
                 Ok(result @ (Ok(()) | Err(Error::Stopped))) => return result,
                 Ok(Err(Error::LeaderChanged)) => {}
                 _ => return Err(self.timeout_error(since)),
@@ -256,7 +256,11 @@ impl ProposalQueue {
 
     /// Returns etcd's timeout error for a write that has been pending since `since`.
     fn timeout_error(&self, since: Instant) -> Error {
-        self.member.proposal_outcome(Err(Elapsed), since.into_std()).err().unwrap_or(Error::Timeout)
+        self.member
+            .proposals
+            .outcome(Err(Elapsed), since.into_std())
+            .err()
+            .unwrap_or(Error::Timeout)
     }
 }
 
@@ -288,7 +292,7 @@ impl Drop for ProposalGuard<'_> {
         tokio::task::spawn_local(async move {
             // Wait twice, because the first wait may end before the proposal is committed.
             for _ in 0..2 {
-                while member.wait_for_raft_thread().await == Err(Error::Timeout) {}
+                while member.reads.wait_for_raft_thread().await == Err(Error::Timeout) {}
             }
             drop(permit);
         });

@@ -35,10 +35,10 @@ pub(super) async fn run_write<T>(
 ) -> Option<T> {
     let api = frontend.latest();
     let member = &api.member;
-    let leader = member.leader();
+    let leader = member.raft.leader();
     let must_wait = leader.is_none()
         || !member.lifecycle.is_published()
-        || member.is_token_ahead(credentials)
+        || member.authorizer.is_token_ahead(credentials)
         || frontend.try_serving().is_none();
     let raft = Arc::clone(&member.raft);
     let run = api.run;

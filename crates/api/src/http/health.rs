@@ -1,8 +1,12 @@
 //! `/health`, `/livez` and `/readyz`.
 
 use etched_apply::error::Error;
-use etched_member::lifecycle::{Impairment, Phase};
+use etched_member::lifecycle::{Impairment, Lifecycle, Phase};
+use etched_member::raft::interface::handle::RaftHandle;
+use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_member::state::reads::Reads;
+use etched_metrics::Metrics;
 use etched_proto::etcdserverpb::AlarmType;
 use http::{Response, StatusCode};
 
@@ -29,6 +33,17 @@ enum CheckError {
     Read(Error),
 }
 
+/// Why `/health` reports a failure. The texts are etcd's.
+#[derive(Debug, thiserror::Error)]
+enum Unhealthy {
+    #[error("ALARM {0}")]
+    Alarm(&'static str),
+    #[error("RAFT NO LEADER")]
+    NoLeader,
+    #[error("RANGE ERROR:{0}")]
+    Range(CheckError),
+}
+
 /// Whether `path` is one of `/livez`, `/readyz` or a single check below them.
 pub(super) fn is_check(path: &str) -> bool {
     split(path).is_some()
@@ -50,51 +65,55 @@ fn split(path: &str) -> Option<(&'static str, &'static [&'static str], Option<&'
     None
 }
 
-/// Logs the line that etcd has for this reason.
-fn report_cause(reason: &str) {
-    if let Some(alarm) = reason.strip_prefix("ALARM ") {
-        tracing::warn!(alarm, "serving /health false due to an alarm");
-    } else if let Some(error) = reason.strip_prefix("RANGE ERROR:") {
-        tracing::warn!(error, "serving /health false; Range fails");
-    } else if reason == "RAFT NO LEADER" {
-        tracing::warn!("serving /health false; no leader");
+/// Logs the line that etcd has for this cause.
+fn report_cause(cause: &Unhealthy) {
+    match cause {
+        Unhealthy::Alarm(alarm) => tracing::warn!(alarm, "serving /health false due to an alarm"),
+        Unhealthy::Range(error) => {
+            let error = error.to_string();
+            tracing::warn!(error, "serving /health false; Range fails");
+        }
+        Unhealthy::NoLeader => tracing::warn!("serving /health false; no leader"),
     }
 }
 
 /// Serves `/health`. The response reports the first check that fails.
 pub(super) async fn health(member: &MemberState, query: Option<&str>) -> Response<Body> {
-    let reason = unhealthy_reason(member, query).await;
-    match reason {
+    match unhealthy_reason(member, query).await {
         None => {
             member.metrics.health_success.inc();
             let mut response = text(StatusCode::OK, r#"{"health":"true","reason":""}"#);
             response.headers_mut().remove("x-content-type-options");
             response
         }
-        Some(reason) => {
+        Some(cause) => {
+            let reason = cause.to_string();
             member.metrics.health_failures.inc();
             tracing::warn!(reason, "serving /health false");
-            report_cause(&reason);
+            report_cause(&cause);
             let body = format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n");
             text(StatusCode::SERVICE_UNAVAILABLE, body)
         }
     }
 }
 
-async fn unhealthy_reason(member: &MemberState, query: Option<&str>) -> Option<String> {
+async fn unhealthy_reason(member: &MemberState, query: Option<&str>) -> Option<Unhealthy> {
     let serializable = query_values(query, "serializable").any(|value| value == "true");
-    let alarms = member.cluster().alarms_by_type(0);
+    let alarms = member.cluster.read().alarms_by_type(0);
     for alarm in alarms {
         let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         if !query_values(query, "exclude").any(|excluded| excluded == name) {
-            return Some(format!("ALARM {name}"));
+            return Some(Unhealthy::Alarm(name));
         }
     }
-    if !serializable && !member.has_leader_soon().await {
-        return Some("RAFT NO LEADER".to_owned());
+    if !serializable && !member.reads.has_leader_soon().await {
+        return Some(Unhealthy::NoLeader);
     }
-    if !serializable && let Err(error) = check_reads_and_writes(member).await {
-        return Some(format!("RANGE ERROR:{error}"));
+    if !serializable
+        && let Err(error) =
+            check_reads_and_writes(&member.reads, &member.raft, &member.lifecycle).await
+    {
+        return Some(Unhealthy::Range(error));
     }
     None
 }
@@ -110,7 +129,7 @@ pub(super) async fn check(member: &MemberState, path: &str, query: Option<&str>)
     let wanted = checks.iter().filter(|name| one.is_none_or(|one| one == **name));
     for &name in wanted.filter(|name| !excluded(name)) {
         let outcome = run(member, name).await;
-        record(member, endpoint, name, outcome.is_ok());
+        record(&member.metrics, endpoint, name, outcome.is_ok());
         match outcome {
             Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
             Err(error) => {
@@ -130,36 +149,39 @@ pub(super) async fn check(member: &MemberState, path: &str, query: Option<&str>)
 
 /// Waits until the member has published its name and URLs to the cluster. This is needed because the metrics port opens
 /// before a new member accepts clients.
-async fn check_published(member: &MemberState) -> Result<(), CheckError> {
-    let waited =
-        tokio::time::timeout(member.config.request_timeout(), member.lifecycle.published());
+async fn check_published(config: &Config, lifecycle: &Lifecycle) -> Result<(), CheckError> {
+    let waited = tokio::time::timeout(config.request_timeout(), lifecycle.published());
     waited.await.map_err(|_| CheckError::Unpublished)
 }
 
 /// Checks that the member can process both reads and writes. In etcd, reads hang whenever writes hang. In etched, reads
 /// keep working while fsync stalls, so a successful read alone does not prove that the member is healthy.
-async fn check_reads_and_writes(member: &MemberState) -> Result<(), CheckError> {
-    let phase = member.lifecycle.phase();
-    if phase.has(Impairment::Stalled) && member.leader().is_some() {
+async fn check_reads_and_writes(
+    reads: &Reads,
+    raft: &RaftHandle,
+    lifecycle: &Lifecycle,
+) -> Result<(), CheckError> {
+    let phase = lifecycle.phase();
+    if phase.has(Impairment::Stalled) && raft.leader().is_some() {
         return Err(CheckError::Stalled(phase));
     }
-    member.wait_for_raft_thread().await.map_err(CheckError::Read)
+    reads.wait_for_raft_thread().await.map_err(CheckError::Read)
 }
 
-fn record(member: &MemberState, endpoint: &str, name: &str, ok: bool) {
+fn record(metrics: &Metrics, endpoint: &str, name: &str, ok: bool) {
     let status = if ok { "success" } else { "error" };
-    member.metrics.healthcheck.with_label_values(&[endpoint, name]).set(f64::from(ok));
-    member.metrics.healthchecks.with_label_values(&[endpoint, name, status]).inc();
+    metrics.healthcheck.with_label_values(&[endpoint, name]).set(f64::from(ok));
+    metrics.healthchecks.with_label_values(&[endpoint, name, status]).inc();
 }
 
 async fn run(member: &MemberState, name: &str) -> Result<(), CheckError> {
     match name {
-        "data_corruption" if member.cluster().has_alarm(AlarmType::Corrupt) => {
+        "data_corruption" if member.cluster.read().has_alarm(AlarmType::Corrupt) => {
             Err(CheckError::Corrupt)
         }
         "linearizable_read" => {
-            check_reads_and_writes(member).await?;
-            check_published(member).await
+            check_reads_and_writes(&member.reads, &member.raft, &member.lifecycle).await?;
+            check_published(&member.config, &member.lifecycle).await
         }
         "non_learner" if member.raft.is_learner() => Err(CheckError::Learner),
         // A serializable read needs only this member, so a response is proof enough.

@@ -135,7 +135,7 @@ async fn until_abandoned(frontend: &Frontend, answering: &PendingResponse) {
     loop {
         tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
         let Ok(api) = frontend.serving().await else { return };
-        if api.member.leader().is_none() || !api.member.lifecycle.is_published() {
+        if api.member.raft.leader().is_none() || !api.member.lifecycle.is_published() {
             return;
         }
     }
@@ -320,7 +320,7 @@ async fn route(
     let path = request.uri().path();
     let client = port == PortKind::Client;
     match path {
-        "/version" if client => get_only(request, || json(version(&api.member))),
+        "/version" if client => get_only(request, || json(version(&api.member.cluster))),
         "/health" => match reject_non_get(request) {
             Some(refused) => refused,
             None => health::health(&api.member, request.uri().query()).await,
@@ -359,7 +359,7 @@ fn render_metrics(api: &Api) -> Vec<u8> {
     let mut text = String::new();
     process.render(&mut text);
     api.methods.render(&mut text, member.config.extensive_metrics);
-    etched_metrics::peers::render_known_peers(&mut text, member.member_id, &member.cluster());
+    etched_metrics::peers::render_known_peers(&mut text, member.member_id, &member.cluster.read());
     if let Some(transport) = member.peers.transport() {
         etched_metrics::peers::render(&mut text, member.member_id, transport.metrics());
     }

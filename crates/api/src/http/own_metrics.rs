@@ -18,11 +18,12 @@ use crate::state::Api;
 pub(super) fn render(text: &mut String, api: &Api) {
     let repairs = &api.member.repair.past_repairs;
     text.push_str(&metrics(repairs, false));
-    let others = api.member.peers_under_repair().into_iter();
+    let connected_since = |id| api.member.peers.active_since(id);
+    let others = api.member.repair.peers_under_repair(connected_since).into_iter();
     let others = others.map(|id| (format!("peer=\"{id:x}\""), 1));
     let help = "1 for each peer that has asked this member to help with a repair.";
     family(text, "peer_repair_in_progress", "gauge", help, others);
-    let waiting = api.member.peers_waiting().into_iter();
+    let waiting = api.member.repair.peers_waiting(&api.member.config, connected_since).into_iter();
     let waiting = waiting.map(|(id, reason)| (format!("peer=\"{id:x}\",reason=\"{reason}\""), 1));
     family(
         text,
@@ -45,7 +46,7 @@ pub(super) fn render(text: &mut String, api: &Api) {
     let flags = flags.map(|flag| (format!("setting=\"{flag}\""), 1));
     let help = "1 for each setting of this member that is unsafe or does not match the cluster.";
     family(text, "setting_warning", "gauge", help, flags);
-    render_free_space(text, api.member.recent_available_bytes());
+    render_free_space(text, api.member.space.recent_available_bytes());
     api.member.lifecycle.phase().render(text);
     let help = "Bytes of data that count towards the storage quota.";
     Family::new(text, "etched_quota_used_bytes", "gauge", help)
@@ -74,7 +75,7 @@ fn conditions(text: &mut String, api: &Api) {
     let member = &api.member;
     let metrics = &member.metrics;
     let is_forced = member.config.force_new_cluster || metrics.has_force_flag.load(Relaxed);
-    let is_alone = member.members().len() < 2;
+    let is_alone = member.cluster.members().len() < 2;
     let has_removed_quorum = metrics.forced_start.has_removed_quorum(member.member_id);
     let states = [
         (Condition::AuthDisabled, root_user::is_unprotected(member)),

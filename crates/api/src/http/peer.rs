@@ -10,12 +10,18 @@ use etched_authentication::Credentials;
 use etched_cluster::member::Member;
 use etched_member::cluster::leader::{LEASES, LEASES_INTERNAL, PROMOTE, rights};
 use etched_member::leases::forward::{self, NOT_APPLIED};
+use etched_member::leases::table::Leases;
+use etched_member::lifecycle::Lifecycle;
 use etched_member::peers::links::client::CLUSTER_ID;
+use etched_member::raft::interface::handle::RaftHandle;
 use etched_member::repair::corruption::{self, HASH_KV, HashResponse, OTHER_CLUSTER};
 use etched_member::repair::evidence::protocol;
 use etched_member::repair::running::promote;
 use etched_member::state::blocking::{self, IfRefused};
+use etched_member::state::cluster::SharedCluster;
+use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
+use etched_member::state::reads::Reads;
 use etched_proto::etcdserverpb as pb;
 use etched_proto::leasepb::{LeaseInternalRequest, LeaseInternalResponse};
 use etched_transport::{RESPONDER, Transport};
@@ -65,11 +71,13 @@ async fn route(
             }
             None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         },
-        "/version" => get_only(&request, || json(version_for_peers(member))),
-        "/members" => get_only(&request, || members(member)),
+        "/version" => {
+            get_only(&request, || json(version_for_peers(&member.config, &member.cluster)))
+        }
+        "/members" => get_only(&request, || members(&member.cluster, member.cluster_id)),
         "/downgrade/enabled" => match reject_non_get(&request) {
             Some(refused) => refused,
-            None => downgrade_enabled(member).await,
+            None => downgrade_enabled(&member.reads, &member.cluster, member.cluster_id).await,
         },
         HASH_KV => match reject_non_get(&request) {
             Some(refused) => refused,
@@ -90,14 +98,14 @@ async fn route(
     }
 }
 
-fn members(member: &MemberState) -> Response<Body> {
-    let members: Vec<_> = member.cluster().members.values().cloned().collect();
+fn members(cluster: &SharedCluster, cluster_id: u64) -> Response<Body> {
+    let members: Vec<_> = cluster.read().members.values().cloned().collect();
     // A joining etcd exits on an empty list. It asks the next peer if the response is not JSON.
     if members.is_empty() {
         let reason = "this member has not received the member list yet\n";
         return text(StatusCode::SERVICE_UNAVAILABLE, reason);
     }
-    with_cluster_id(member, json(members_json(&members)))
+    with_cluster_id(cluster_id, json(members_json(&members)))
 }
 
 fn members_json(members: &[Member]) -> String {
@@ -108,20 +116,24 @@ fn members_json(members: &[Member]) -> String {
 
 /// Reports whether a downgrade is in progress. A member that runs the downgrade's target version sends this request
 /// before it joins the cluster.
-async fn downgrade_enabled(member: &MemberState) -> Response<Body> {
-    if let Err(error) = member.wait_for_linearizable_read().await {
+async fn downgrade_enabled(
+    reads: &Reads,
+    cluster: &SharedCluster,
+    cluster_id: u64,
+) -> Response<Body> {
+    if let Err(error) = reads.wait_for_linearizable_read().await {
         let body = format!("failed linearized read: {}\n", error.status().1);
-        return with_cluster_id(member, text(StatusCode::INTERNAL_SERVER_ERROR, body));
+        return with_cluster_id(cluster_id, text(StatusCode::INTERNAL_SERVER_ERROR, body));
     }
-    let enabled = member.cluster().downgrade.is_some();
+    let enabled = cluster.read().downgrade.is_some();
     let mut response = Response::new(Body::text(enabled.to_string()));
     set_content_type(&mut response, "text/plain");
-    with_cluster_id(member, response)
+    with_cluster_id(cluster_id, response)
 }
 
 /// Adds the cluster id to a response for another member.
-fn with_cluster_id(member: &MemberState, mut response: Response<Body>) -> Response<Body> {
-    let id = HeaderValue::from_str(&format!("{:x}", member.cluster_id)).expect("hex digits");
+fn with_cluster_id(cluster_id: u64, mut response: Response<Body>) -> Response<Body> {
+    let id = HeaderValue::from_str(&format!("{cluster_id:x}")).expect("hex digits");
     response.headers_mut().insert(CLUSTER_ID, id);
     response
 }
@@ -164,12 +176,16 @@ async fn renew(member: &MemberState, body: Bytes) -> Response<Body> {
 /// than this member. Returns an error response if the wait fails. The wait takes one or two round trips and an fsync,
 /// so a leader waits as long as it would for any linearizable read. A member that is not the leader gives up after an
 /// election timeout, so that the peer retries at the new leader.
-async fn reject_unless_caught_up(member: &MemberState) -> Option<Response<Body>> {
-    let mut read = std::pin::pin!(member.wait_for_linearizable_read());
+async fn reject_unless_caught_up(
+    config: &Config,
+    reads: &Reads,
+    raft: &RaftHandle,
+) -> Option<Response<Body>> {
+    let mut read = std::pin::pin!(reads.wait_for_linearizable_read());
     let is_applied = loop {
-        match tokio::time::timeout(member.config.election_timeout, read.as_mut()).await {
+        match tokio::time::timeout(config.election_timeout, read.as_mut()).await {
             Ok(read) => break read.is_ok(),
-            Err(_) if member.is_leader() => {}
+            Err(_) if raft.is_leader() => {}
             Err(_) => break false,
         }
     };
@@ -183,10 +199,12 @@ async fn compare_rights(member: &MemberState, request: Request<Incoming>) -> Res
         Ok(Err(_)) => return bad_request("error unmarshalling request"),
         Err(refused) => return refused,
     };
-    if let Some(late) = reject_unless_caught_up(member).await {
-        return late;
+    if let Some(rejection) =
+        reject_unless_caught_up(&member.config, &member.reads, &member.raft).await
+    {
+        return rejection;
     }
-    text(StatusCode::OK, rights::are_equal(member, request).await.to_string())
+    text(StatusCode::OK, rights::are_equal(&member.auth, request).await.to_string())
 }
 
 async fn time_to_live(member: &Arc<MemberState>, body: Bytes) -> Response<Body> {
@@ -194,21 +212,26 @@ async fn time_to_live(member: &Arc<MemberState>, body: Bytes) -> Response<Body> 
     let Some(request) = request.and_then(|request| request.lease_time_to_live_request) else {
         return bad_request("error unmarshalling request");
     };
-    if let Some(late) = reject_unless_caught_up(member).await {
-        return late;
+    if let Some(rejection) =
+        reject_unless_caught_up(&member.config, &member.reads, &member.raft).await
+    {
+        return rejection;
     }
     // This thread sends heartbeats, so it must not block on the lessor or copy the keys of a large lease.
     let member = Arc::clone(member);
-    let response =
-        blocking::run(IfRefused::RunHere, move || local_time_to_live(&member, &request)).await;
+    let response = blocking::run(IfRefused::RunHere, move || {
+        local_time_to_live(&member.leases, &member.lifecycle, &request)
+    })
+    .await;
     response.unwrap_or_else(|| text(StatusCode::INTERNAL_SERVER_ERROR, "server stopped\n"))
 }
 
 fn local_time_to_live(
-    member: &MemberState,
+    leases: &Leases,
+    lifecycle: &Lifecycle,
     request: &pb::LeaseTimeToLiveRequest,
 ) -> Response<Body> {
-    let found = member.lessor().time_to_live(request.id, member.now(), request.keys);
+    let found = leases.lessor().time_to_live(request.id, lifecycle.now(), request.keys);
     let Some(lease) = found else { return text(StatusCode::NOT_FOUND, "lease not found\n") };
     let Some(ttl) = lease.remaining else {
         return text(StatusCode::INTERNAL_SERVER_ERROR, "not a primary lessor\n");
@@ -239,7 +262,7 @@ async fn promote(member: &Arc<MemberState>, request: Request<Incoming>) -> Respo
     let number = digits.bytes().all(|digit| digit.is_ascii_digit()).then(|| digits.parse::<u64>());
     let Some(Ok(id)) = number else {
         let body = format!("member {digits} not found in cluster\n");
-        return with_cluster_id(member, text(StatusCode::NOT_FOUND, body));
+        return with_cluster_id(member.cluster_id, text(StatusCode::NOT_FOUND, body));
     };
     let token = request.headers().get(AUTHORIZATION).cloned();
     let response = match promote_as(member, id, token).await {
@@ -262,7 +285,7 @@ async fn promote(member: &Arc<MemberState>, request: Request<Incoming>) -> Respo
             }
         }
     };
-    with_cluster_id(member, response)
+    with_cluster_id(member.cluster_id, response)
 }
 
 async fn promote_as(
@@ -271,6 +294,7 @@ async fn promote_as(
     token: Option<HeaderValue>,
 ) -> Result<Vec<Member>, Error> {
     member
+        .authorizer
         .authorize_linearizable(&Credentials::new(token.as_ref(), None, false), Action::Admin)
         .await?;
     promote::for_client(member, id, token).await
@@ -303,7 +327,7 @@ async fn hash_kv(member: &Arc<MemberState>, request: Request<Incoming>) -> Respo
         Ok((hash, current)) => {
             let response = HashResponse::new(&hash, current);
             let body = serde_json::to_string(&response).expect("numbers always serialize");
-            with_cluster_id(member, json(body))
+            with_cluster_id(member.cluster_id, json(body))
         }
         Err(reason) => {
             tracing::warn!("requested-revision" = revision, error = %reason, "failed to get hashKV");

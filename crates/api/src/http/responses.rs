@@ -1,6 +1,8 @@
 //! Plain HTTP responses that match those of Go's standard library.
 
-use etched_member::state::member::MemberState;
+use etched_member::cluster::own_version;
+use etched_member::state::cluster::SharedCluster;
+use etched_member::state::config::Config;
 use http::header::{ALLOW, HeaderValue, LOCATION};
 use http::{Method, Request, Response, StatusCode};
 
@@ -35,23 +37,23 @@ pub(super) fn redirect<B>(request: &Request<B>, path: &str) -> Response<Body> {
     response
 }
 
-pub(super) fn version(member: &MemberState) -> String {
-    versions(member, etched_cluster::version::ETCD_VERSION)
+pub(super) fn version(cluster: &SharedCluster) -> String {
+    versions(cluster, etched_cluster::version::ETCD_VERSION)
 }
 
 /// The body of `/version` at a peer URL.
-pub(super) fn version_for_peers(member: &MemberState) -> String {
-    versions(member, &etched_member::cluster::own_version::for_peers(member))
+pub(super) fn version_for_peers(config: &Config, cluster: &SharedCluster) -> String {
+    versions(cluster, &own_version::for_peers(config, cluster))
 }
 
-fn versions(member: &MemberState, server: &str) -> String {
-    let cluster = member.cluster().version.clone();
-    let (cluster, storage) = if cluster.is_empty() {
+fn versions(cluster: &SharedCluster, server: &str) -> String {
+    let version = cluster.read().version.clone();
+    let (version, storage) = if version.is_empty() {
         ("not_decided".to_owned(), "unknown".to_owned())
     } else {
-        (cluster, member.storage_version())
+        (version, cluster.storage_version())
     };
-    format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"}}"#)
+    format!(r#"{{"etcdserver":"{server}","etcdcluster":"{version}","storage":"{storage}"}}"#)
 }
 
 /// Returns the body of `/debug/vars` in Go's expvar format, with one key per line.

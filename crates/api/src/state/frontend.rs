@@ -167,7 +167,7 @@ impl Frontend {
         }
     }
 
-    /// Calls [`MemberState::authorize_linearizable`] on `api`, or on the next run if a restart interrupts it. Returns the
+    /// Calls `Authorizer::authorize_linearizable` on `api`, or on the next run if a restart interrupts it. Returns the
     /// run that has authorized the action. A member that needs a snapshot cannot catch up before it restarts.
     pub(crate) async fn authorize_proposal(
         &self,
@@ -176,7 +176,7 @@ impl Frontend {
         action: Action<'_>,
     ) -> Result<Arc<Api>, Error> {
         loop {
-            match api.member.authorize_linearizable(credentials, action).await {
+            match api.member.authorizer.authorize_linearizable(credentials, action).await {
                 Err(_) if api.member.lifecycle.is_restarting() => api = self.serving().await?,
                 result => return result.map(|()| api),
             }
@@ -202,9 +202,9 @@ impl Frontend {
         }
     }
 
-    /// See [`MemberState::header`].
+    /// See `RaftHandle::header`.
     pub(crate) fn header(&self, revision: i64) -> ResponseHeader {
-        self.current.borrow().api.member.header(revision)
+        self.current.borrow().api.member.raft.header(revision)
     }
 
     /// See [`Api::record_received`].

@@ -161,7 +161,7 @@ impl Api {
 impl Shared {
     fn new(member: &MemberState, certificate_expiries: Box<CertificateExpiries>) -> Self {
         Self {
-            config: member.config.clone(),
+            config: Config::clone(&member.config),
             budgets: member.raft.budgets,
             watch_streams: AtomicUsize::new(0),
             progress_budget: ProgressBudget::default(),

@@ -17,7 +17,8 @@ use std::time::Duration;
 use etched_apply::error::Error;
 use etched_authentication::{Credentials, HasCredentials, NoCredentials};
 use etched_member::network_thread::deadlines::{Elapsed, with_deadline};
-use etched_member::state::member::MemberState;
+use etched_member::raft::interface::handle::RaftHandle;
+use etched_metrics::Metrics;
 use etched_proto::v3electionpb::LeaderRequest;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::uri::PathAndQuery;
@@ -76,11 +77,12 @@ pub fn serve(
     let traced = tracer.and_then(|it| it.begin(method.path(), request.headers(), connection.local));
     api.methods.started(method);
     connection.requests.add_request();
-    let begun = check_headers(&api.member, method, &head, waits_since);
+    let headers_checked =
+        check_headers(&api.member.raft, &api.member.metrics, method, &head, waits_since);
     let credentials = || Credentials::new(head.token(), common_name, head.through_gateway);
     let sender = || (credentials(), connection.remote);
     let is_audited = api.member.audit.is_some();
-    let ending = CallGuard::new(
+    let guard = CallGuard::new(
         &frontend,
         method,
         head.requires_leader,
@@ -93,11 +95,11 @@ pub fn serve(
     let client = Client::new(&head, method, &request);
     let wants_leader = head.requires_leader;
     let has_foreign_token =
-        method == Method::LeaseKeepAlive && api.member.is_token_ahead(&credentials);
+        method == Method::LeaseKeepAlive && api.member.authorizer.is_token_ahead(&credentials);
     if method == Method::Authenticate {
         connection.redirects.record_login();
     }
-    let response = move || match begun {
+    let response = move || match headers_checked {
         Ok((encoding, deadline)) => {
             let compresses = encoding == Encoding::Gzip;
             let origin = CallContext { compresses, waits_since, ..connection.origins.anonymous() };
@@ -108,7 +110,7 @@ pub fn serve(
                 method,
                 encoding,
                 deadline,
-                guard: ending,
+                guard,
                 client,
                 has_foreign_token,
             };
@@ -116,13 +118,13 @@ pub fn serve(
             // Clients abandon a watch after "no leader". etcd accepts no clients until it is published, so until then
             // the call waits instead.
             let lacks_leader =
-                wants_leader && member.leader().is_none() && member.lifecycle.is_published();
+                wants_leader && member.raft.leader().is_none() && member.lifecycle.is_published();
             let dispatch =
                 if lacks_leader { dispatch_with_leader } else { dispatch_with_credentials };
             with_content_type(response_type, dispatch(call, request, credentials))
         }
         Err(status) => {
-            ending.fail(&status);
+            guard.fail(&status);
             ready_response(grpc::error(&status))
         }
     };
@@ -154,7 +156,7 @@ fn dispatch_with_leader(
     credentials: Credentials,
 ) -> ResponseFuture {
     Box::pin(async move {
-        let has_leader = |api: Arc<Api>| async move { api.member.has_leader_soon().await };
+        let has_leader = |api: Arc<Api>| async move { api.member.reads.has_leader_soon().await };
         match call.frontend.across_restarts(has_leader).await {
             Ok(true) => dispatch_with_credentials(call, request, credentials).await,
             Ok(false) => call.finish(Err(Error::NoLeader.into())),
@@ -171,15 +173,16 @@ fn dispatch_with_credentials(
 ) -> ResponseFuture {
     if credentials.is_empty() {
         dispatch(call, request, NoCredentials)
-    } else if call.frontend.latest().member.is_token_ahead(&credentials) {
+    } else if call.frontend.latest().member.authorizer.is_token_ahead(&credentials) {
         // The Go client sends its previous token with every login, but a login does not depend on that token.
         if call.method == Method::Authenticate {
             return dispatch(call, request, NoCredentials);
         }
         Box::pin(async move {
             let token = &credentials;
-            let catch_up =
-                |api: Arc<Api>| async move { api.member.catch_up_with_token(token).await };
+            let catch_up = |api: Arc<Api>| async move {
+                api.member.authorizer.catch_up_with_token(token).await
+            };
             let result = tokio::select! {
                 biased;
                 result = call.frontend.across_restarts(catch_up) => result,
@@ -217,12 +220,13 @@ fn ready_response(response: Response<Body>) -> ResponseFuture {
 
 /// Makes the checks that every call must pass before its message is read.
 fn check_headers(
-    member: &MemberState,
+    raft: &RaftHandle,
+    metrics: &Metrics,
     method: Method,
     head: &GrpcHeaders<'_>,
     waits_since: Option<Deadline>,
 ) -> Result<(Encoding, Option<Deadline>), Status> {
-    if member.raft.is_learner() && !method.is_allowed_on_learner() {
+    if raft.is_learner() && !method.is_allowed_on_learner() {
         return Err(Error::NotSupportedForLearner.into());
     }
     let waited = waits_since.map(|since| since.elapsed()).unwrap_or_default();
@@ -237,7 +241,7 @@ fn check_headers(
             std::str::from_utf8(value.as_bytes()).map_err(|_| Error::InvalidClientApiVersion)?
         }
     };
-    member.metrics.count_client_request(method.kind() != MethodKind::Unary, version);
+    metrics.count_client_request(method.kind() != MethodKind::Unary, version);
     let deadline = timeout.and_then(|timeout| Deadline::now().checked_add(timeout));
     Ok((encoding, deadline))
 }

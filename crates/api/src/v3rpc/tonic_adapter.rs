@@ -71,7 +71,7 @@ pub(super) fn status(
     let response = unary(call, request, credentials);
     Box::pin(async move {
         let mut response = response.await;
-        report_hanging_write(&frontend.latest().member, response.headers_mut());
+        report_hanging_write(&frontend.latest().member.metrics, response.headers_mut());
         response
     })
 }
@@ -86,7 +86,7 @@ pub(super) async fn stream<M: Message + Default>(
         Ok(message) => message.encode_to_vec().into(),
         Err(status) => return call.finish(Err(status)),
     };
-    let Call { frontend, connection, origin, method, encoding, deadline, guard: ending, .. } = call;
+    let Call { frontend, connection, origin, method, encoding, deadline, guard, .. } = call;
     let response = route(&frontend, &frontend.latest(), method, origin, credentials, body);
     let (sender, responses) = ResponseStream::new(frontend, method);
     let forward = async move |sender: &mut response_stream::Sender| {
@@ -99,7 +99,7 @@ pub(super) async fn stream<M: Message + Default>(
         Ok(())
     };
     tokio::task::spawn_local(response_stream::run(forward, sender, stopped(connection)));
-    ending.stream(responses, encoding, deadline)
+    guard.stream(responses, encoding, deadline)
 }
 
 /// Calls the generated server of `method` with the message `body`.

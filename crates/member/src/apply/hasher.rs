@@ -3,6 +3,7 @@
 
 use etched_apply::error::Error;
 use etched_apply::response::ApplyResponse;
+use etched_authentication::Auth;
 use etched_consensus::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use etched_mvcc::{Record, Revision};
 
@@ -34,7 +35,7 @@ impl Hasher {
         let hasher = Self {
             is_enabled: is_on,
             lease_sum: leases,
-            auth_revision: auth_revision(member),
+            auth_revision: auth_revision(&member.auth),
             batch: Vec::new(),
             term: (0, false),
         };
@@ -60,7 +61,7 @@ impl Hasher {
             Ok(ApplyResponse::LeaseRevoked) => {
                 self.lease_sum = self.lease_sum.wrapping_sub(mix(revoked as u64))
             }
-            Ok(ApplyResponse::Auth(_)) => self.auth_revision = auth_revision(member),
+            Ok(ApplyResponse::Auth(_)) => self.auth_revision = auth_revision(&member.auth),
             _ => {}
         }
     }
@@ -90,7 +91,7 @@ impl Hasher {
         let member_id = change.node_id;
         let replaced = serde_json::from_slice(&change.context).ok();
         let peer_urls =
-            state.cluster().members.get(&member_id).map(|member| member.peer_urls.clone());
+            state.cluster.read().members.get(&member_id).map(|member| member.peer_urls.clone());
         let removal =
             Removal { index, member_id, peer_urls: peer_urls.unwrap_or_default(), replaced };
         state.repair.forks.forget(member_id);
@@ -136,8 +137,8 @@ const fn state(revision: i64, users: u64, leases: u64) -> u32 {
     mix(mix(revision as u64 ^ users << 40) ^ leases) as u32
 }
 
-fn auth_revision(member: &MemberState) -> u64 {
-    if member.auth.is_enabled() { member.auth.revision() } else { 0 }
+fn auth_revision(auth: &Auth) -> u64 {
+    if auth.is_enabled() { auth.revision() } else { 0 }
 }
 
 /// Mixes the bits of a number. All members must compute the same result, so this function must never change.

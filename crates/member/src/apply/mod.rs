@@ -41,6 +41,7 @@ use crate::cluster::report;
 use crate::raft::waiters::{ResponseBatch, Waiters};
 use crate::state::clock;
 use crate::state::member::MemberState;
+use crate::watch::permissions::end_forbidden_watches;
 use compactions::PendingCompactions;
 
 /// Maximum size of the entries in one batch for the flusher. At startup, the whole WAL may have to be applied.
@@ -163,7 +164,7 @@ impl Apply {
                 Ok(valid) => {
                     let conf_state = in_raft()?;
                     Hasher::before_conf_change(&apply.member, entry.index, change);
-                    report::change(&apply.member, &valid);
+                    report::change(&apply.member.identity, &apply.member.cluster, &valid);
                     let members = apply.applier.change_members(valid.clone(), conf_state);
                     Ok(Ok((valid, ApplyResponse::Members(members))))
                 }
@@ -227,7 +228,7 @@ impl Apply {
             member.leases.revoked.notify_waiters();
         }
         member.store.file_sizes.add(&batch.commit);
-        self.quota_exceeded = member.exceeds_quota(0);
+        self.quota_exceeded = member.space.exceeds_quota(0);
         let bytes = std::mem::take(&mut self.batch_bytes);
         if bytes > 0 {
             member.store.note_logged(member.reader.memory_bytes(), member.raft.budgets.unstored);
@@ -294,7 +295,7 @@ impl Apply {
             // applied in a later batch.
             self.quota_exceeded = false;
             slow::report_exceeded_quota(self.member.config.quota_bytes.unwrap_or_default());
-            self.member.raise_alarm(AlarmType::Nospace);
+            self.member.alarms.raise_alarm(AlarmType::Nospace);
         }
         if let Some(notice) = notice {
             if let Some(audit) = self.member.audit.as_ref()
@@ -305,7 +306,7 @@ impl Apply {
             self.handle_notice(&notice, now);
         }
         if let Err(error) = response {
-            self.member.check_disputed_refusal(entry, &caller, error);
+            self.member.older_members.check_disputed_refusal(entry, &caller, error);
         }
         self.record_metrics(operation, put_bytes, &response, took);
         self.hasher.on_result(&self.member, &response, revoked);
@@ -337,8 +338,12 @@ impl Apply {
     fn observe_start(&self, peer: u64, request_id: u64, now: Instant) {
         let member = &self.member;
         if peer != member.member_id && member.lifecycle.is_published() {
-            let is_restart =
-                member.cluster().members.get(&peer).is_some_and(|it| !it.client_urls.is_empty());
+            let is_restart = member
+                .cluster
+                .read()
+                .members
+                .get(&peer)
+                .is_some_and(|it| !it.client_urls.is_empty());
             member.metrics.peer_starts.observe(peer, request_id, is_restart, now);
         }
     }
@@ -370,7 +375,7 @@ impl Apply {
         if !lessor.is_primary() {
             // A former leader that is partitioned but still running may renew leases for two election timeouts.
             let timeouts = 1 + u32::from(member.raft.status.after_failover.load(Ordering::Acquire));
-            lessor.promote(member.now(), timeouts * member.config.election_timeout);
+            lessor.promote(member.lifecycle.now(), timeouts * member.config.election_timeout);
         }
         member.raft.became_leader.notify_one();
     }
@@ -445,14 +450,15 @@ impl Apply {
                 }
             }
             Notice::ClusterVersion { before, now } => {
-                report::version(&self.member, before.as_deref(), now);
+                report::version(&self.member.identity, before.as_deref(), now);
                 metrics.set_cluster_version(before.as_deref(), now);
             }
             Notice::LeaseRevoked { .. } => {}
             Notice::Auth { request, changed } => {
                 self.member.auth.after_apply(request, *changed, now);
                 if *changed {
-                    self.member.end_forbidden_watches(request);
+                    let MemberState { auth, hub, wakes, .. } = &*self.member;
+                    end_forbidden_watches(auth, hub, wakes, request);
                 }
             }
         }

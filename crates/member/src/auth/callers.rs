@@ -1,25 +1,42 @@
 //! Authenticates callers and checks their permissions.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use etched_apply::error::Error;
 use etched_apply::state::each_key;
 use etched_auth_store::{Action, Caller, LeaseKeys};
-use etched_authentication::Credentials;
+use etched_authentication::{Auth, Credentials};
 
-use crate::state::member::MemberState;
+use crate::leases::table::Leases;
+use crate::lifecycle::Lifecycle;
+use crate::raft::interface::handle::RaftHandle;
+use crate::state::config::Config;
+use crate::state::reads::Reads;
+use crate::state::timeouts::Timeouts;
 
 /// Polling interval while waiting for a token's index to be applied. Followers lag by a few milliseconds.
 const TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl MemberState {
+/// Identifies callers and checks their permissions against the local users and roles.
+pub struct Authorizer {
+    pub(crate) config: Arc<Config>,
+    pub(crate) auth: Arc<Auth>,
+    pub(crate) leases: Arc<Leases>,
+    pub(crate) raft: Arc<RaftHandle>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) timeouts: Arc<Timeouts>,
+}
+
+impl Authorizer {
     /// Identifies the user of a call by its token or certificate. The user is empty while authentication is disabled.
     ///
     /// # Errors
     /// [`Error::InvalidAuthToken`]: the token is not valid, even if the caller also has a valid certificate.
     pub fn caller(&self, credentials: &Credentials) -> Result<Caller, Error> {
-        self.auth.caller(credentials, || self.now())
+        self.auth.caller(credentials, || self.lifecycle.now())
     }
 
     /// Returns whether the caller's token may come from an entry that is not applied locally yet, so that its validity
@@ -28,7 +45,7 @@ impl MemberState {
         let status = &self.raft.status;
         let applied = status.applied.load(Ordering::Acquire);
         !status.is_sole_leader.load(Ordering::Acquire)
-            && self.auth.is_token_ahead(credentials, applied, || self.now())
+            && self.auth.is_token_ahead(credentials, applied, || self.lifecycle.now())
     }
 
     /// Waits until this member has applied either the entry that issued the token or all committed entries. The second
@@ -42,7 +59,7 @@ impl MemberState {
         tokio::select! {
             biased;
             () = applied => {}
-            _ = self.wait_for_linearizable_read() => {}
+            _ = self.reads.wait_for_linearizable_read() => {}
         }
     }
 
@@ -54,9 +71,17 @@ impl MemberState {
     pub fn authorize(&self, credentials: &Credentials, action: Action<'_>) -> Result<u64, Error> {
         let revision = if self.auth.is_enabled() { self.auth.revision() } else { 0 };
         let caller = self.caller(credentials)?;
-        self.auth.authorize(&caller, action, self)?;
+        self.authorize_caller(&caller, action)?;
         // An empty transaction needs no user.
         Ok(if caller.revision == 0 { revision } else { caller.revision })
+    }
+
+    /// Checks the permission of a caller that has already been identified.
+    ///
+    /// # Errors
+    /// The reason why permission is denied.
+    pub fn authorize_caller(&self, caller: &Caller, action: Action<'_>) -> Result<(), Error> {
+        self.auth.authorize(caller, action, self)
     }
 
     /// Like [`Self::authorize`], for requests that etcd also serves with a token from an earlier revision. Returns the
@@ -91,7 +116,7 @@ impl MemberState {
 }
 
 /// The keys of leases, for authorization.
-impl LeaseKeys for MemberState {
+impl LeaseKeys for Authorizer {
     fn try_for_each_key(
         &self,
         lease: i64,
@@ -115,18 +140,23 @@ mod tests {
         with_member(member, async |state, _| {
             let nobody = Credentials::default();
             let range = pb::RangeRequest::default();
-            let allowed = state.authorize(&nobody, Action::Range(&range)).expect("no users");
+            let allowed =
+                state.authorizer.authorize(&nobody, Action::Range(&range)).expect("no users");
             let add = pb::AuthUserAddRequest { name: "root".into(), ..Default::default() };
             let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
             propose(&state, RequestKind::AuthUserAdd, &add).await.expect("added");
             propose(&state, RequestKind::AuthUserGrantRole, &grant).await.expect("granted");
-            assert_eq!(state.check_auth_revision(allowed), Ok(()));
+            assert_eq!(state.authorizer.check_auth_revision(allowed), Ok(()));
             propose(&state, RequestKind::AuthEnable, &pb::AuthEnableRequest {})
                 .await
                 .expect("enabled");
-            assert_eq!(state.check_auth_revision(allowed), Err(Error::UserEmpty));
-            let empty = state.authorize(&nobody, Action::Txn(&pb::TxnRequest::default()));
-            assert_eq!(empty.and_then(|allowed| state.check_auth_revision(allowed)), Ok(()));
+            assert_eq!(state.authorizer.check_auth_revision(allowed), Err(Error::UserEmpty));
+            let empty =
+                state.authorizer.authorize(&nobody, Action::Txn(&pb::TxnRequest::default()));
+            assert_eq!(
+                empty.and_then(|allowed| state.authorizer.check_auth_revision(allowed)),
+                Ok(())
+            );
         });
     }
 }

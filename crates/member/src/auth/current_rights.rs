@@ -12,8 +12,8 @@ use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, TokenKind};
 
+use crate::auth::callers::Authorizer;
 use crate::state::clock;
-use crate::state::member::MemberState;
 
 /// The leader counts as lost if no quorum confirms it within this many election timeouts. The timeout is needed because
 /// a learner never forgets its leader.
@@ -21,7 +21,7 @@ const QUORUM_ELECTION_TIMEOUTS: u32 = 3;
 /// Upper bound on the wait for a quorum. It is shorter than the timeouts of a read index and of etcdctl.
 const QUORUM_WAIT_MAX: Duration = Duration::from_secs(3);
 
-impl MemberState {
+impl Authorizer {
     /// Returns whether authentication is enabled, or a single entry could enable it. If this returns false, frequent
     /// requests can skip the wait for a read index.
     pub fn may_have_auth(&self) -> bool {
@@ -63,8 +63,8 @@ impl MemberState {
     pub async fn catch_up_for_proposal(&self) -> Result<(), Error> {
         let started = clock::now();
         // Boxed to keep the future of a proposal small.
-        match Box::pin(self.wait_for_linearizable_read()).await {
-            Err(Error::Timeout) => Err(self.timeout_error(started)),
+        match Box::pin(self.reads.wait_for_linearizable_read()).await {
+            Err(Error::Timeout) => Err(self.timeouts.timeout_error(started)),
             result => result,
         }
     }
@@ -74,14 +74,14 @@ impl MemberState {
     /// # Errors
     /// [`Error::Timeout`]: there is a quorum, but this member does not catch up with it. [`Error::Stopped`].
     pub async fn catch_up_if_quorum(&self) -> Result<(), Error> {
-        if !self.may_have_auth() || !self.has_leader_soon().await {
+        if !self.may_have_auth() || !self.reads.has_leader_soon().await {
             return Ok(());
         }
         let max_wait = QUORUM_WAIT_MAX.min(QUORUM_ELECTION_TIMEOUTS * self.config.election_timeout);
         tokio::select! {
             biased;
-            result = self.wait_for_linearizable_read() => result,
-            Err(_) | Ok(Err(Error::Timeout)) = tokio::time::timeout(max_wait, self.confirm_leader()) => Ok(()),
+            result = self.reads.wait_for_linearizable_read() => result,
+            Err(_) | Ok(Err(Error::Timeout)) = tokio::time::timeout(max_wait, self.reads.confirm_leader()) => Ok(()),
         }
     }
 }

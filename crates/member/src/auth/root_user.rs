@@ -109,7 +109,7 @@ async fn propose(
     kind: RequestKind,
     request: &impl Message,
 ) -> Result<(), Error> {
-    let outcome = member.propose(NoCredentials, kind, &request.encode_to_vec()).await?;
+    let outcome = member.proposals.submit(NoCredentials, kind, &request.encode_to_vec()).await?;
     outcome.result?;
     if let Some(audit) = member.audit.as_ref() {
         let method = match kind {

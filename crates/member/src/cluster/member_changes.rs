@@ -23,7 +23,10 @@ use crate::network_thread::{self, deadlines};
 use crate::peers;
 use crate::raft::interface::event::{Event, Waiter};
 use crate::state::clock;
+use crate::state::cluster::SharedCluster;
+use crate::state::config::Config;
 use crate::state::member::MemberState;
+use crate::state::reads::Reads;
 
 /// A member counts as healthy after it has been connected for this long, as in etcd.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -40,14 +43,14 @@ pub async fn add(
     peer_urls: Vec<String>,
     is_learner: bool,
 ) -> Result<(Member, Vec<Member>), Error> {
-    let now = state.unix_time().as_secs();
+    let now = state.lifecycle.unix_time().as_secs();
     // As in etcd, the id is derived from the current time. The initial members of a cluster use the cluster token
     // instead.
     let id = id::member_id(&peer_urls, &now.to_string());
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
     check_add(state, is_learner)?;
     if is_learner {
-        check_learner_limit(state, &member).await?;
+        check_learner_limit(&state.config, &state.reads, &state.cluster, &member).await?;
     }
     let kind = if is_learner { ConfChangeKind::AddLearnerNode } else { ConfChangeKind::AddNode };
     let members = propose(state, kind, id, member.json()).await?;
@@ -56,14 +59,19 @@ pub async fn add(
 
 /// Rejects the addition of a learner before it is proposed, if it would exceed the learner limit. A member with a
 /// different limit would apply such an entry differently, even during a later replay.
-async fn check_learner_limit(member: &MemberState, learner: &Member) -> Result<(), Error> {
-    member.wait_for_linearizable_read().await?;
+async fn check_learner_limit(
+    config: &Config,
+    reads: &Reads,
+    cluster: &SharedCluster,
+    learner: &Member,
+) -> Result<(), Error> {
+    reads.wait_for_linearizable_read().await?;
     // etcd 3.5 has no --max-learners.
-    let limit = member.config.max_learners;
-    let limit = if member.allows_etcd_3_5() { limit.min(1) } else { limit };
+    let limit = config.max_learners;
+    let limit = if cluster.allows_etcd_3_5() { limit.min(1) } else { limit };
     let kind = ConfChangeKind::AddLearnerNode;
     let change = ConfChange { id: 0, kind, node_id: learner.id, context: learner.json() };
-    match member.cluster().validate(&change, limit) {
+    match cluster.read().validate(&change, limit) {
         Err(ConfChangeError::Refused(refusal)) => Err(refusal.into()),
         _ => Ok(()),
     }
@@ -84,14 +92,14 @@ pub(crate) async fn remove_with_context(
     context: Bytes,
 ) -> Result<Vec<Member>, Error> {
     check_remove(member, id)?;
-    if member.leader().is_some_and(|leader| leader.get() == id)
+    if member.raft.leader().is_some_and(|leader| leader.get() == id)
         && let Some(next) = next_leader(member, id)
     {
         // Transfer leadership before removing the leader. Otherwise writes would stall for an election timeout. If the
         // transfer fails, the leader is removed anyway.
         if peers::transfer_leadership(member, next, member.config.election_timeout).await {
             // A new leader that runs etcd drops membership changes until it has applied all entries of its log.
-            let _ = member.wait_for_linearizable_read().await;
+            let _ = member.reads.wait_for_linearizable_read().await;
         }
     }
     propose(member, ConfChangeKind::RemoveNode, id, context).await
@@ -100,7 +108,11 @@ pub(crate) async fn remove_with_context(
 /// Chooses the successor of a leader that is being removed: the local member, unless it is the one being removed.
 fn next_leader(member: &MemberState, removed: u64) -> Option<u64> {
     let own = member.member_id;
-    if own == removed { peers::longest_connected(member) } else { Some(own) }
+    if own == removed {
+        peers::longest_connected(&member.cluster, &member.peers)
+    } else {
+        Some(own)
+    }
 }
 
 /// Changes the peer URLs of a member. Returns all members after the change.
@@ -114,7 +126,7 @@ pub async fn update(
 ) -> Result<Vec<Member>, Error> {
     // etcd before 3.5.31 and 3.6.12 also updates `is_learner` from the entry, so send the current value. Later releases
     // ignore the field.
-    let is_learner = state.cluster().members.get(&id).is_some_and(|member| member.is_learner);
+    let is_learner = state.cluster.read().members.get(&id).is_some_and(|member| member.is_learner);
     let member = Member { id, peer_urls, is_learner, ..Member::default() };
     propose(state, ConfChangeKind::UpdateNode, id, member.json()).await
 }
@@ -282,7 +294,7 @@ async fn propose(
     let started = Instant::now();
     let deadline = started + member.config.request_timeout();
     let waited = deadlines::with_deadline(Some(deadline), receiver).await;
-    let outcome = member.proposal_outcome(waited, started.into_std())?;
+    let outcome = member.proposals.outcome(waited, started.into_std())?;
     let ApplyResponse::Members(members) = outcome.result? else { return Err(Error::Stopped) };
     tracing::info!(
         "local-member-id" = %format!("{:x}", member.member_id),

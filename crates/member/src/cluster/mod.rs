@@ -3,7 +3,7 @@
 pub mod downgrade;
 pub mod leader;
 pub mod member_changes;
-mod older_members;
+pub(crate) mod older_members;
 pub mod older_releases;
 pub mod own_version;
 pub mod peer_versions;

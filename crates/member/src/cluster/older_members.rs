@@ -11,35 +11,52 @@
 //! NOSPACE alarm. They change neither the behavior of apply nor the responses to clients. See
 //! `docs/decisions/0150-entries-that-older-members-apply.md` for the reasons.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use etched_apply::applier::alarm_error;
 use etched_apply::error::Error;
 use etched_apply::raft_request::{self, AuthRequest, Request, RequestKind};
 use etched_apply::response::{ApplyResponse, Outcome};
 use etched_apply::users::permission_for;
 use etched_auth_store::{Action, Caller};
-use etched_authentication::Credentials;
+use etched_authentication::{Auth, Credentials};
 use etched_consensus::Entry;
 use etched_proto::etcdserverpb as pb;
 use pb::request_op::Request as Op;
 use prost::Message as _;
 
-use crate::state::member::{MemberState, Prepared};
+use crate::auth::callers::Authorizer;
+use crate::repair::evidence::repair_state::RepairState;
+use crate::state::cluster::SharedCluster;
+use crate::state::config::Config;
+use crate::state::reads::Reads;
 
-impl MemberState {
-    /// Whether the cluster version lets etcd 3.5 be a member.
-    pub(crate) fn allows_etcd_3_5(&self) -> bool {
-        self.cluster().version.starts_with("3.5.")
-    }
+/// The result of checking a request before it is proposed.
+pub(crate) enum Prepared {
+    /// The entry to propose. If `has_guard` is set, its outcome must be passed to [`remove_guard`].
+    Entry {
+        data: Bytes,
+        has_guard: bool,
+    },
+    Refused(Error),
+}
 
-    /// Whether the cluster version lets etcd 3.5 or 3.6 be a member.
-    pub fn allows_older_members(&self) -> bool {
-        matches!(self.cluster().version.as_bytes(), [b'3', b'.', b'5' | b'6', b'.', ..])
-    }
+/// Checks the requests and entries that older members may apply differently.
+pub(crate) struct OlderMembers {
+    pub(crate) config: Arc<Config>,
+    pub(crate) cluster: SharedCluster,
+    pub(crate) auth: Arc<Auth>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) repair: Arc<RepairState>,
+}
 
+impl OlderMembers {
     /// Returns whether requests are checked before they are proposed. During an alarm, rejected requests would
     /// otherwise fill every WAL, even on a member whose disk is full.
     pub(crate) fn checks_before_proposal(&self) -> bool {
-        self.allows_older_members() || self.has_nospace_alarm()
+        self.cluster.allows_older_members() || self.cluster.has_nospace_alarm()
     }
 
     /// Checks a request before it is proposed. Rejects it if apply would, and otherwise builds an entry that has the
@@ -56,7 +73,7 @@ impl MemberState {
     ) -> Result<Prepared, Error> {
         let mut is_current = false;
         loop {
-            let caller = self.caller(credentials)?;
+            let caller = self.authorizer.caller(credentials)?;
             let data = raft_request::encode_with_caller(id, &caller, kind, body);
             if data.len() > self.config.max_request_bytes {
                 return Err(Error::RequestTooLarge);
@@ -65,54 +82,50 @@ impl MemberState {
             let Some(request) = decoded.and_then(|decoded| decoded.request) else {
                 return Ok(Prepared::Entry { data, has_guard: false });
             };
-            let asked = permission_for(&request).filter(|_| self.auth.is_enabled());
+            let action = permission_for(&request).filter(|_| self.auth.is_enabled());
             // During an alarm, etcd 3.5 does not check the entry's auth revision either.
-            let is_only_check = asked.is_some() && self.has_alarm_in_3_5();
-            let alarm = alarm_error(&self.cluster(), &request);
-            let refusal = alarm.or_else(|| self.auth.authorize(&caller, asked?, self).err());
+            let is_only_check = action.is_some() && self.has_alarm_in_3_5();
+            let alarm = alarm_error(&self.cluster.read(), &request);
+            let refusal =
+                alarm.or_else(|| self.authorizer.authorize_caller(&caller, action?).err());
             if !is_current && (refusal.is_some() || is_only_check) {
                 // This member may not yet have applied a change that the client has already observed.
-                self.wait_for_linearizable_read().await?;
+                self.reads.wait_for_linearizable_read().await?;
                 is_current = true;
                 continue;
             }
-            return Ok(match (refusal, guard(&request).filter(|_| self.allows_older_members())) {
-                (Some(error), _) => Prepared::Refused(error),
-                (None, None) => Prepared::Entry { data, has_guard: false },
-                (None, Some(guard)) => {
-                    // When two protobuf messages are concatenated, their repeated fields are concatenated too. This
-                    // appends the guard to each branch of the transaction.
-                    let body = [body, &guard.encode_to_vec()].concat();
-                    let data = raft_request::encode_with_caller(id, &caller, kind, &body);
-                    Prepared::Entry { data, has_guard: true }
-                }
-            });
-        }
-    }
-
-    /// Removes the response to the operation that [`guard`] has added.
-    pub(crate) fn remove_guard(outcome: &mut Outcome) {
-        if let Ok(ApplyResponse::Txn(response)) = &mut outcome.result {
-            response.responses.pop();
+            return Ok(
+                match (refusal, guard(&request).filter(|_| self.cluster.allows_older_members())) {
+                    (Some(error), _) => Prepared::Refused(error),
+                    (None, None) => Prepared::Entry { data, has_guard: false },
+                    (None, Some(guard)) => {
+                        // When two protobuf messages are concatenated, their repeated fields are concatenated too. This
+                        // appends the guard to each branch of the transaction.
+                        let body = [body, &guard.encode_to_vec()].concat();
+                        let data = raft_request::encode_with_caller(id, &caller, kind, &body);
+                        Prepared::Entry { data, has_guard: true }
+                    }
+                },
+            );
         }
     }
 
     fn has_alarm_in_3_5(&self) -> bool {
-        self.allows_etcd_3_5() && !self.cluster().alarms.is_empty()
+        self.cluster.allows_etcd_3_5() && !self.cluster.read().alarms.is_empty()
     }
 
     /// Called when apply rejects an entry. Triggers a hash comparison, or logs an error, if an older member may have
     /// applied the entry.
     pub(crate) fn check_disputed_refusal(&self, entry: &Entry, caller: &Caller, error: Error) {
-        if !self.allows_older_members() {
+        if !self.cluster.allows_older_members() {
             return;
         }
         let decoded = raft_request::decode(entry.data.clone()).ok();
         let request = decoded.and_then(|decoded| decoded.request);
-        let as_root = self.auth.authorize(caller, Action::Admin, self);
+        let as_root = self.authorizer.authorize_caller(caller, Action::Admin);
         // etcd 3.5 also accepts requests from a deleted user for a short time.
         let is_unchecked = self.has_alarm_in_3_5()
-            || (as_root == Err(Error::UserNotFound) && self.allows_etcd_3_5());
+            || (as_root == Err(Error::UserNotFound) && self.cluster.allows_etcd_3_5());
         let is_disputed = match (&request, error) {
             (Some(Request::Auth(request)), _) => {
                 if is_unchecked && as_root.is_err() && changes_users(request) {
@@ -128,7 +141,7 @@ impl MemberState {
             (Some(request), Error::Compacted | Error::FutureRevision) => lacks_guard(request),
             // `request` is `None` only for unusual requests, such as deeply nested transactions.
             (None, _) | (Some(Request::Txn(_)), Error::NoSpace | Error::PermissionDenied) => true,
-            (_, Error::NoSpace | Error::Corrupt) => self.allows_etcd_3_5(),
+            (_, Error::NoSpace | Error::Corrupt) => self.cluster.allows_etcd_3_5(),
             (_, Error::PermissionDenied | Error::UserEmpty | Error::AuthOldRevision) => {
                 is_unchecked
             }
@@ -137,6 +150,13 @@ impl MemberState {
         if is_disputed {
             self.repair.disputed.notify_one();
         }
+    }
+}
+
+/// Removes the response to the operation that [`guard`] has added.
+pub(crate) fn remove_guard(outcome: &mut Outcome) {
+    if let Ok(ApplyResponse::Txn(response)) = &mut outcome.result {
+        response.responses.pop();
     }
 }
 

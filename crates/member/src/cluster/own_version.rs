@@ -3,8 +3,9 @@
 use etched_cluster::version::{Decision, ETCD_VERSION, Version, decide, held_version};
 use etched_proto::membershippb::ClusterVersionSetRequest;
 
+use crate::state::cluster::SharedCluster;
+use crate::state::config::Config;
 use crate::state::gate::Gate;
-use crate::state::member::MemberState;
 
 /// The versions in the replicated state.
 #[derive(Debug, Clone, Copy)]
@@ -16,29 +17,32 @@ pub(crate) struct ClusterVersions {
 }
 
 /// The cluster version that a single member sets as soon as it is the leader.
-pub fn initial_version(member: &MemberState) -> Option<ClusterVersionSetRequest> {
-    let ClusterVersions { cluster, target } = cluster_and_target(member);
-    match decide(cluster, Version::parse(&for_peers(member)), target) {
+pub fn initial_version(
+    config: &Config,
+    cluster: &SharedCluster,
+) -> Option<ClusterVersionSetRequest> {
+    let ClusterVersions { cluster: current, target } = cluster_and_target(cluster);
+    match decide(current, Version::parse(&for_peers(config, cluster)), target) {
         Decision::Set(version) => Some(ClusterVersionSetRequest { ver: version.to_string() }),
         Decision::Keep | Decision::Impossible => None,
     }
 }
 
 /// Returns the server version that is reported to peers.
-pub fn for_peers(member: &MemberState) -> String {
-    let ClusterVersions { cluster, target } = cluster_and_target(member);
+pub fn for_peers(config: &Config, cluster: &SharedCluster) -> String {
+    let ClusterVersions { cluster: current, target } = cluster_and_target(cluster);
     // Report the real version during a downgrade. The downgrade already pins the cluster version, and the leader needs
     // to see which members have not been replaced yet.
-    let holds = member.config.has(Gate::HoldClusterVersion) && target.is_none();
-    match cluster.and_then(held_version).filter(|_| holds) {
+    let holds_version = config.has(Gate::HoldClusterVersion) && target.is_none();
+    match current.and_then(held_version).filter(|_| holds_version) {
         Some(version) => format!("{version}+held"),
         None => ETCD_VERSION.to_owned(),
     }
 }
 
 /// The cluster's version and the target of a downgrade.
-pub(crate) fn cluster_and_target(member: &MemberState) -> ClusterVersions {
-    let cluster = member.cluster.read();
+pub(crate) fn cluster_and_target(cluster: &SharedCluster) -> ClusterVersions {
+    let cluster = cluster.read();
     let target = cluster.downgrade.as_deref().and_then(Version::parse);
     ClusterVersions { cluster: Version::parse(&cluster.version), target }
 }

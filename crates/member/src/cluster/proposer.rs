@@ -33,15 +33,15 @@ impl<'m> Proposer<'m> {
     }
 
     pub(crate) fn client_for(self, member_id: u64) -> PeerClient {
-        self.0.client_for(member_id)
+        self.0.identity.client_for(member_id)
     }
 
     pub(crate) fn has_leader(self) -> bool {
-        self.0.leader().is_some()
+        self.0.raft.leader().is_some()
     }
 
     pub(crate) fn is_leader(self) -> bool {
-        self.0.is_leader()
+        self.0.raft.is_leader()
     }
 
     pub(crate) fn became_leader(self) -> Notified<'m> {
@@ -54,17 +54,17 @@ impl<'m> Proposer<'m> {
 
     /// Returns a read guard, which blocks apply until it is dropped.
     pub(crate) fn cluster(self) -> impl Deref<Target = Cluster> {
-        self.0.cluster()
+        self.0.cluster.read()
     }
 
     /// Returns the server version that this member reports to its peers.
     pub(crate) fn own_version(self) -> Option<Version> {
-        Version::parse(&own_version::for_peers(self.0))
+        Version::parse(&own_version::for_peers(&self.0.config, &self.0.cluster))
     }
 
     /// The cluster's version and the target of a downgrade.
     pub(crate) fn cluster_and_target_version(self) -> ClusterVersions {
-        own_version::cluster_and_target(self.0)
+        own_version::cluster_and_target(&self.0.cluster)
     }
 
     pub(crate) async fn compact(self, request: CompactionRequest) -> Result<(), Error> {
@@ -73,19 +73,20 @@ impl<'m> Proposer<'m> {
 
     /// Proposes to disarm a member's NOSPACE alarm, without waiting for the outcome.
     pub(crate) fn disarm_nospace(self, member_id: u64) {
-        self.0.propose_alarm(AlarmAction::Deactivate, member_id, AlarmType::Nospace as i32);
+        self.0.alarms.propose_alarm(AlarmAction::Deactivate, member_id, AlarmType::Nospace as i32);
     }
 
     pub(crate) async fn set_cluster_version(self, version: Version) -> Result<(), Error> {
         let request = ClusterVersionSetRequest { ver: version.to_string() }.encode_to_vec();
         self.0
-            .propose(NoCredentials, RequestKind::ClusterVersionSet, &request)
+            .proposals
+            .submit(NoCredentials, RequestKind::ClusterVersionSet, &request)
             .await?
             .result
             .map(drop)
     }
 
     pub(crate) async fn end_downgrade(self) -> Result<(), Error> {
-        downgrade::set_downgrade(self.0, NoCredentials, None).await
+        downgrade::set_downgrade(&self.0.proposals, NoCredentials, None).await
     }
 }

@@ -14,15 +14,16 @@ use tokio::sync::watch;
 use crate::auth::root_user;
 use crate::lifecycle::Transition;
 use crate::state::background::wait_unless_stopped;
+use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// The name and the client URLs of this member.
-pub fn attributes(member: &MemberState) -> ClusterMemberAttrSetRequest {
+pub fn attributes(config: &Config, member_id: u64) -> ClusterMemberAttrSetRequest {
     ClusterMemberAttrSetRequest {
-        member_id: member.member_id,
+        member_id,
         member_attributes: Some(Attributes {
-            name: member.config.name.clone(),
-            client_urls: member.config.advertise_client_urls.clone(),
+            name: config.name.clone(),
+            client_urls: config.advertise_client_urls.clone(),
         }),
     }
 }
@@ -36,7 +37,7 @@ pub fn may_serve_without_quorum(member: &MemberState) -> bool {
 /// Proposes this member's attributes, retrying until the proposal succeeds or the server stops. Then creates the root
 /// user if it is missing.
 pub async fn run(member: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
-    let request = attributes(&member).encode_to_vec();
+    let request = attributes(&member.config, member.member_id).encode_to_vec();
     // Wait until an entry from a leader has been applied. A member that served clients before that would later look as
     // if it had been restored.
     while member.repair.history.lock().last() == (0, 0) {
@@ -46,7 +47,7 @@ pub async fn run(member: Arc<MemberState>, mut stopped: watch::Receiver<bool>) {
     }
     loop {
         let published = tokio::select! {
-            outcome = member.propose(NoCredentials, RequestKind::ClusterMemberAttrSet, &request) => outcome,
+            outcome = member.proposals.submit(NoCredentials, RequestKind::ClusterMemberAttrSet, &request) => outcome,
             _ = stopped.wait_for(|stop| *stop) => return,
         };
         match published.and_then(|outcome| outcome.result) {

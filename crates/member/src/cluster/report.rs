@@ -9,7 +9,8 @@ use etched_cluster::version::Version;
 use etched_proto::etcdserverpb::AlarmType;
 use tracing::dispatcher::{self, Dispatch};
 
-use crate::state::member::MemberState;
+use crate::state::cluster::SharedCluster;
+use crate::state::identity::Identity;
 
 // Logged commands contain an endpoint placeholder. Without it, a pasted command would act on whichever cluster the
 // operator's shell is configured for. They set the variable, because etcdctl rejects `--endpoints` if it is exported.
@@ -27,9 +28,9 @@ pub(crate) fn without_logging<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Logs the members, the cluster version and the active alarms at the end of a replay.
-pub(crate) fn state(state: &MemberState) {
-    let cluster = state.cluster.read();
-    let (cluster_id, own) = ids(state);
+pub(crate) fn state(identity: &Identity, cluster: &SharedCluster) {
+    let cluster = cluster.read();
+    let (cluster_id, own) = ids(identity);
     for member in cluster.members.values() {
         tracing::info!(
             "cluster-id" = cluster_id,
@@ -49,9 +50,9 @@ pub(crate) fn state(state: &MemberState) {
 }
 
 /// Logs a membership change before it is applied.
-pub(crate) fn change(member: &MemberState, change: &Change) {
-    let (cluster_id, own) = ids(member);
-    let cluster = member.cluster.read().clone();
+pub(crate) fn change(identity: &Identity, cluster: &SharedCluster, change: &Change) {
+    let (cluster_id, own) = ids(identity);
+    let cluster = cluster.read().clone();
     let known = |id: &u64| cluster.members.get(id).cloned().unwrap_or_default();
     match change {
         Change::Add(Member { id, peer_urls, is_learner, .. }) => tracing::info!(
@@ -88,8 +89,8 @@ pub(crate) fn change(member: &MemberState, change: &Change) {
 }
 
 /// Logs a change of the cluster version, or the initial version.
-pub(crate) fn version(member: &MemberState, before: Option<&str>, now: &str) {
-    let (cluster_id, own) = ids(member);
+pub(crate) fn version(identity: &Identity, before: Option<&str>, now: &str) {
+    let (cluster_id, own) = ids(identity);
     match before {
         None => tracing::info!(
             "cluster-id" = cluster_id,
@@ -133,6 +134,7 @@ pub(crate) fn disarmed(member: u64, kind: i32) {
     tracing::info!(alarm = name, "member-id" = %format!("{member:x}"), "alarm disarmed");
 }
 
-fn ids(member: &MemberState) -> (String, String) {
-    (format!("{:x}", member.cluster_id), format!("{:x}", member.member_id))
+fn ids(identity: &Identity) -> (String, String) {
+    let own = identity.as_caller();
+    (format!("{:x}", own.cluster_id), format!("{:x}", own.member_id))
 }

@@ -5,13 +5,17 @@
 
 use std::net::IpAddr;
 
+use crate::state::cluster::SharedCluster;
 use crate::state::config::{Config, Listen};
 use crate::state::member::MemberState;
 
 /// Returns the flags that currently cause a warning, without their leading dashes.
 pub fn flags(member: &MemberState) -> impl Iterator<Item = &'static str> {
     let all = [
-        ("initial-advertise-peer-urls", other_stored_peer_urls(member).is_some()),
+        (
+            "initial-advertise-peer-urls",
+            other_stored_peer_urls(&member.config, &member.cluster, member.member_id).is_some(),
+        ),
         ("initial-cluster", is_separate_cluster(member)),
         ("listen-peer-urls", unserved_peer_urls(member).is_some()),
         ("unsafe-no-fsync", member.config.unsafe_no_fsync),
@@ -19,31 +23,36 @@ pub fn flags(member: &MemberState) -> impl Iterator<Item = &'static str> {
     all.into_iter().filter_map(|(flag, applies)| applies.then_some(flag))
 }
 
-fn stored_peer_urls(member: &MemberState) -> Option<Vec<String>> {
-    member.cluster().members.get(&member.member_id).map(|own| own.peer_urls.clone())
+fn stored_peer_urls(cluster: &SharedCluster, member_id: u64) -> Option<Vec<String>> {
+    cluster.read().members.get(&member_id).map(|own| own.peer_urls.clone())
 }
 
 /// Returns the peer URLs that the cluster stores for this member, if they differ from the configured ones.
-pub fn other_stored_peer_urls(member: &MemberState) -> Option<Vec<String>> {
-    let given = &member.config.advertise_peer_urls;
-    let stored = stored_peer_urls(member)?;
-    let is_same = given.len() == stored.len() && given.iter().all(|url| stored.contains(url));
-    (!is_same && *given != Config::default().advertise_peer_urls).then_some(stored)
+pub fn other_stored_peer_urls(
+    config: &Config,
+    cluster: &SharedCluster,
+    member_id: u64,
+) -> Option<Vec<String>> {
+    let configured = &config.advertise_peer_urls;
+    let stored = stored_peer_urls(cluster, member_id)?;
+    let is_same =
+        configured.len() == stored.len() && configured.iter().all(|url| stored.contains(url));
+    (!is_same && *configured != Config::default().advertise_peer_urls).then_some(stored)
 }
 
 /// Returns whether the flags list other members, although the data belongs to a cluster that has only ever had this
 /// member.
 pub fn is_separate_cluster(member: &MemberState) -> bool {
-    let cluster = member.cluster();
+    let cluster = member.cluster.read();
     let is_alone = cluster.members.keys().eq([&member.member_id]) && cluster.removed.is_empty();
-    member.config.initial_cluster.len() > 1 && is_alone && member.is_leader()
+    member.config.initial_cluster.len() > 1 && is_alone && member.raft.is_leader()
 }
 
 /// Returns this member's peer URLs if it listens only on loopback and none of the URLs is a loopback address.
 pub fn unserved_peer_urls(member: &MemberState) -> Option<Vec<String>> {
     let config = &member.config;
-    let (urls, members) = match stored_peer_urls(member) {
-        Some(urls) => (urls, member.cluster().members.len()),
+    let (urls, members) = match stored_peer_urls(&member.cluster, member.member_id) {
+        Some(urls) => (urls, member.cluster.read().members.len()),
         None => (config.advertise_peer_urls.clone(), config.initial_cluster.len()),
     };
     (members > 1 && listens_only_on_loopback(&config.peer, &urls)).then_some(urls)

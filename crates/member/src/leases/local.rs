@@ -13,6 +13,7 @@ use super::RenewedTtl;
 use crate::leases::table::Leases;
 use crate::lifecycle::Lifecycle;
 use crate::raft::interface::event::Event;
+use crate::raft::interface::handle::RaftHandle;
 use crate::state::member::MemberState;
 
 /// Maximum delay before an uncertain renewal is retried.
@@ -27,7 +28,7 @@ pub async fn renew(member: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
     let mut with_checkpoint = Vec::new();
     for part in ids.chunks(CHECKPOINTS_PER_PROPOSAL) {
         let mut lessor = lock_lessor(&member.leases).await;
-        let now = member.now();
+        let now = member.lifecycle.now();
         for id in part {
             match lessor.renew(*id, now) {
                 Ok(renewed) if renewed.clear_checkpoint => with_checkpoint.push(*id),
@@ -37,10 +38,10 @@ pub async fn renew(member: &MemberState, ids: &[i64]) -> Result<Vec<RenewedTtl>,
         }
     }
     for part in with_checkpoint.chunks(CHECKPOINTS_PER_PROPOSAL) {
-        clear_checkpoints(member, part);
+        clear_checkpoints(&member.raft, part);
     }
     // A former leader must not confirm that a lease still exists.
-    let changing = member.confirm_leader().await?;
+    let changing = member.reads.confirm_leader().await?;
     // The TTL in the response counts from now, so renew the leases again after the confirmation.
     let mut lessor = lock_lessor(&member.leases).await;
     let renew = |id: &i64| {
@@ -103,10 +104,10 @@ pub(super) async fn lock_lessor(leases: &Leases) -> MutexGuard<'_, Lessor> {
 /// Proposes to clear the checkpoints of these leases. Otherwise the next leader would expire them earlier than the
 /// returned TTL promises. Their renewals stay uncertain until the entry is applied, but do not delay the rest of the
 /// round.
-fn clear_checkpoints(member: &MemberState, ids: &[i64]) {
+fn clear_checkpoints(raft: &RaftHandle, ids: &[i64]) {
     let cleared = ids.iter().map(|id| pb::LeaseCheckpoint { id: *id, remaining_ttl: 0 });
-    let id = member.raft.ids.next();
+    let id = raft.ids.next();
     let request = pb::LeaseCheckpointRequest { checkpoints: cleared.collect() };
     let data = raft_request::encode_message(id, RequestKind::LeaseCheckpoint, &request);
-    member.raft.mailbox().send(Event::Propose { id, data, waiter: None });
+    raft.mailbox().send(Event::Propose { id, data, waiter: None });
 }

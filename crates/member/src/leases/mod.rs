@@ -18,6 +18,6 @@ pub mod local;
 pub mod pulse;
 mod rounds;
 pub mod stream;
-pub(crate) mod table;
+pub mod table;
 
 pub use crate::leases::table::renewal_queue::RenewedTtl;

@@ -16,6 +16,8 @@ use etched_lease::EXPIRY_PASS_INTERVAL;
 use tokio::sync::oneshot;
 
 use super::local;
+use crate::leases::table::Leases;
+use crate::lifecycle::Lifecycle;
 use crate::state::member::MemberState;
 
 /// Time between two pulses of a thread.
@@ -25,7 +27,7 @@ const NEAR: Duration = EXPIRY_PASS_INTERVAL.saturating_add(INTERVAL.saturating_m
 
 /// Runs the pulse of network thread `number`, and never returns.
 pub async fn run(member: Arc<MemberState>, number: usize) {
-    pulse(&member, number, false, None).await;
+    pulse(&member.leases, &member.lifecycle, number, false, None).await;
 }
 
 /// Like [`run`], but suspends the pulse while no lease is close to expiry. Another thread must call [`run`].
@@ -34,7 +36,7 @@ pub async fn run_on_demand(member: Arc<MemberState>, number: usize) {
     loop {
         // A thread that wakes late has not read its connections yet. Its first pulse therefore reuses the expiry limit
         // that was set by the thread that woke it.
-        last = pulse(&member, number, true, last).await.woken.await.ok();
+        last = pulse(&member.leases, &member.lifecycle, number, true, last).await.woken.await.ok();
     }
 }
 
@@ -44,22 +46,23 @@ struct Rest {
 }
 
 async fn pulse(
-    member: &MemberState,
+    leases: &Leases,
+    lifecycle: &Lifecycle,
     number: usize,
     may_rest: bool,
     mut last: Option<Duration>,
 ) -> Rest {
     loop {
-        let now = member.now();
+        let now = lifecycle.now();
         let has_leases = {
-            let mut lessor = local::lock_lessor(&member.leases).await;
-            lessor.record_running(member.now());
+            let mut lessor = local::lock_lessor(leases).await;
+            lessor.record_running(lifecycle.now());
             let has_leases = lessor.is_primary() && lessor.lease_count() > 0;
             // The thread has read every renewal that arrived before its previous pulse, which will be two intervals old
             // at the next pulse. The third interval is slack, so that a slightly late timer does not delay expiry.
-            let mut limits = member.leases.expiry_limits.lock();
+            let mut limits = leases.expiry_limits.lock();
             limits[number] = has_leases.then(|| last.unwrap_or(now) + 3 * INTERVAL);
-            let mut resting = member.leases.resting_pulses.lock();
+            let mut resting = leases.resting_pulses.lock();
             if has_leases && lessor.next_due().is_some_and(|due| due <= now + NEAR) {
                 for (other, wake) in resting.drain(..) {
                     limits[other] = wake.send(last.unwrap_or(now)).ok().and(limits[number]);
@@ -81,7 +84,7 @@ async fn pulse(
             tokio::time::sleep(INTERVAL).await;
         } else {
             // A newly granted lease cannot expire during this sleep.
-            tokio::time::sleep_until(member.job_ticker().last_tick_within(EXPIRY_PASS_INTERVAL))
+            tokio::time::sleep_until(lifecycle.job_ticker().last_tick_within(EXPIRY_PASS_INTERVAL))
                 .await;
         }
     }

@@ -125,7 +125,7 @@ impl Renewals {
         let from = self.waiting.len();
         let revision = member.reader.current_revision();
         let is_alone = member.raft.status.is_sole_leader.load(Ordering::Acquire);
-        let mut lessor = member.is_leader().then(|| member.leases.lessor.lock());
+        let mut lessor = member.raft.is_leader().then(|| member.leases.lessor.lock());
         for id in ids {
             let renewed = match &mut lessor {
                 // No other member can become the leader, so no confirmation round is needed.
@@ -137,7 +137,7 @@ impl Renewals {
                 Some(lessor) => {
                     // Extend the lease now, so that it cannot expire while the renewal is queued. The response uses the
                     // result of the round.
-                    let _ = lessor.renew(*id, member.now());
+                    let _ = lessor.renew(*id, member.lifecycle.now());
                     None
                 }
                 None => None,

@@ -38,6 +38,8 @@ pub enum Cause {
 /// One run of a member, from the opening of its files to its stop.
 pub struct Lifecycle {
     pub(crate) started: Instant,
+    /// The start time, since the Unix epoch.
+    unix_start: Duration,
     phase: Sender<Phase>,
     failure: OnceLock<Failure>,
     /// The time until which the last message from a leader counts as evidence that this member will be published soon.
@@ -49,9 +51,10 @@ pub struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub(crate) fn begin() -> Self {
+    pub(crate) fn begin(unix_start: Duration) -> Self {
         Self {
             started: clock::now(),
+            unix_start,
             phase: Sender::new(Phase::Starting.next(Transition::Opened)),
             failure: OnceLock::new(),
             joins_until: Mutex::default(),
@@ -61,8 +64,17 @@ impl Lifecycle {
     }
 
     /// Time since the start. This is the clock of the lessor.
-    pub(crate) fn now(&self) -> Duration {
+    pub fn now(&self) -> Duration {
         clock::since(self.started)
+    }
+
+    /// The time since 1970, by the member's clock.
+    pub(crate) fn unix_time(&self) -> Duration {
+        self.unix_start + self.now()
+    }
+
+    pub fn job_ticker(&self) -> clock::JobTicker {
+        clock::JobTicker { first: self.started }
     }
 
     pub fn phase(&self) -> Phase {
@@ -148,6 +160,16 @@ impl Lifecycle {
     pub(crate) fn fail(&self, failure: Failure) {
         self.failure.get_or_init(|| failure);
         self.advance(Transition::Stop(StopReason::Failed));
+    }
+
+    /// Stops this member because it was removed from the cluster.
+    pub fn stop_as_removed(&self) {
+        self.advance(Transition::Stop(StopReason::Removed));
+    }
+
+    /// Waits for the end of all background work, after `Store::stop_flusher`.
+    pub fn join_threads(&self) {
+        self.threads.join();
     }
 
     pub fn failure(&self) -> Option<&Failure> {

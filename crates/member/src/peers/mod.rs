@@ -26,10 +26,13 @@ use etched_transport::{
 use etched_wal::disk::PinnedDisk;
 use tokio::runtime::Handle;
 
+use crate::peers::links::PeerHandles;
 use crate::peers::links::network::Network;
 use crate::raft::interface::event::Event;
+use crate::raft::interface::handle::RaftHandle;
 use crate::repair::evidence::protocol::Caller;
 use crate::state::clock;
+use crate::state::cluster::SharedCluster;
 use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
@@ -43,18 +46,22 @@ const WITHOUT_DATABASE: &str = "a snapshot message must include its database";
 ///
 /// # Errors
 /// [`MessageRefused::Full`].
-pub fn receive(member: &MemberState, message: Message) -> Result<(), MessageRefused> {
-    if !member.peers.incoming.try_add(&message) {
+pub fn receive(
+    raft: &RaftHandle,
+    peers: &PeerHandles,
+    message: Message,
+) -> Result<(), MessageRefused> {
+    if !peers.incoming.try_add(&message) {
         return Err(MessageRefused::Full);
     }
-    member.raft.inbox.push(Event::Message(Box::new(message)));
+    raft.inbox.push(Event::Message(Box::new(message)));
     Ok(())
 }
 
 /// Returns whether to accept traffic from the peer `from`, given the history and the peer URLs that it sent.
 pub fn accepts_history(member: &MemberState, from: u64, header: &str, peer_urls: &str) -> bool {
     let (is_member, is_removed) = {
-        let cluster = member.cluster();
+        let cluster = member.cluster.read();
         (cluster.members.contains_key(&from), cluster.removed.contains(&from))
     };
     // A removed member must be told of its removal, even after `--force-new-cluster`.
@@ -62,7 +69,7 @@ pub fn accepts_history(member: &MemberState, from: u64, header: &str, peer_urls:
         return true;
     }
     let other = serde_json::from_str(header).unwrap_or_default();
-    let is_forked = member.history().contradicts(&other);
+    let is_forked = member.identity.history().contradicts(&other);
     if is_forked && !is_member {
         member.repair.unknown_peers.add(peer_urls);
     } else if !is_forked && is_member {
@@ -93,7 +100,9 @@ impl Network for TransportHandle {
         member
             .lifecycle
             .threads
-            .spawn("snapshot", move || send_snapshot::send(&sender, message, &view))
+            .spawn("snapshot", move || {
+                send_snapshot::send(&sender.store, &sender.raft, &sender.peers, message, &view)
+            })
             .is_ok()
     }
 
@@ -126,7 +135,7 @@ impl TransportEvents {
     fn enqueue(&self, message: Message) -> Result<(), MessageRefused> {
         let gone = || MessageRefused::Other(STOPPING.to_owned());
         let member = self.member.upgrade().ok_or_else(gone)?;
-        receive(&member, message)
+        receive(&member.raft, &member.peers, message)
     }
 
     fn notify(&self, event: Event) {
@@ -157,7 +166,7 @@ impl Raft for TransportEvents {
     }
 
     fn history(&self) -> Option<String> {
-        self.member.upgrade()?.history_header()
+        self.member.upgrade()?.identity.history_header()
     }
 
     fn accepts_history(&self, from: u64, history: &str, peer_urls: &str) -> bool {
@@ -188,7 +197,7 @@ impl Raft for TransportEvents {
         if let Some(state) = self.member.upgrade()
             && state.cluster.read().members.get(&by).is_none_or(|member| !member.is_learner)
         {
-            state.stop_as_removed();
+            state.lifecycle.stop_as_removed();
             self.notify(Event::Wake);
         }
     }
@@ -254,16 +263,16 @@ impl NetworkSetup {
 }
 
 /// Connects to the other members. `remotes` are the members of a cluster that this one is about to join.
-pub fn connect(state: &MemberState, remotes: &[Member]) {
-    let Some(transport) = state.peers.transport() else { return };
+pub fn connect(cluster: &SharedCluster, peers: &PeerHandles, member_id: u64, remotes: &[Member]) {
+    let Some(transport) = peers.transport() else { return };
     for remote in remotes {
         if let Err(error) = transport.add_remote(remote.id, &remote.peer_urls) {
             let id = format!("{:x}", remote.id);
             tracing::warn!("remote-peer-id" = id, %error, "a member has an invalid peer URL");
         }
     }
-    let members: Vec<Member> = state.cluster.read().members.values().cloned().collect();
-    for member in members.iter().filter(|member| member.id != state.member_id) {
+    let members: Vec<Member> = cluster.read().members.values().cloned().collect();
+    for member in members.iter().filter(|member| member.id != member_id) {
         transport.add_peer(member.id, &member.peer_urls);
     }
 }
@@ -271,7 +280,7 @@ pub fn connect(state: &MemberState, remotes: &[Member]) {
 /// Transfers leadership to member `to`, and waits until that member is the leader. Returns false if this takes longer
 /// than `wait`.
 pub async fn transfer_leadership(member: &MemberState, to: u64, wait: Duration) -> bool {
-    let from = member.leader().map_or(0, MemberId::get);
+    let from = member.raft.leader().map_or(0, MemberId::get);
     let began = tokio::time::Instant::now();
     tracing::info!(
         "local-member-id" = %format!("{:x}", member.member_id),
@@ -295,10 +304,9 @@ pub async fn transfer_leadership(member: &MemberState, to: u64, wait: Duration) 
 }
 
 /// Returns the voter that has been connected the longest.
-pub fn longest_connected(state: &MemberState) -> Option<u64> {
-    let cluster = state.cluster.read();
+pub fn longest_connected(cluster: &SharedCluster, peers: &PeerHandles) -> Option<u64> {
+    let cluster = cluster.read();
     let voters = cluster.members.values().filter(|member| !member.is_learner);
-    let connected =
-        voters.filter_map(|member| Some((state.peers.active_since(member.id)?, member.id)));
+    let connected = voters.filter_map(|member| Some((peers.active_since(member.id)?, member.id)));
     connected.min().map(|(_, id)| id)
 }

@@ -24,9 +24,10 @@ use etched_wal::SnapshotMark;
 use rustc_hash::FxHashMap;
 use tokio::sync::mpsc;
 
+use crate::peers::links::PeerHandles;
 use crate::raft::interface::event::Event;
+use crate::raft::interface::handle::RaftHandle;
 use crate::state::clock;
-use crate::state::member::MemberState;
 use crate::store::database::Store;
 
 /// Maximum number of snapshot chunks buffered for the connection.
@@ -95,12 +96,18 @@ pub fn announced_mark(message: &Message) -> Option<SnapshotMark> {
 }
 
 /// Encodes the snapshot and passes it to the transport. Runs on a dedicated thread.
-pub(super) fn send(member: &MemberState, mut message: Message, view: &View) {
+pub(super) fn send(
+    store: &Store,
+    raft: &RaftHandle,
+    peers: &PeerHandles,
+    mut message: Message,
+    view: &View,
+) {
     etched_system::lower_priority();
-    let (to, Some(transport)) = (message.to(), member.peers.transport()) else { return };
+    let (to, Some(transport)) = (message.to(), peers.transport()) else { return };
     let mut parts: Option<mpsc::Sender<io::Result<Bytes>>> = None;
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
-    let should_continue = || !member.store.flush.is_stopping();
+    let should_continue = || !store.flush.is_stopping();
     let written = Cluster::restore(|table| Ok(view.rows(table)?)).and_then(|cluster| {
         message.snapshot.get_or_insert_default().data = Some(v2store::encode(&cluster));
         let begin = |size| {
@@ -119,6 +126,6 @@ pub(super) fn send(member: &MemberState, mut message: Message, view: &View) {
     match parts {
         // The receiver must not mistake the partial data for a complete snapshot.
         Some(sender) => drop(sender.blocking_send(Err(io::Error::other(error.to_string())))),
-        None => member.raft.inbox.push(Event::SnapshotSent(to, false)),
+        None => raft.inbox.push(Event::SnapshotSent(to, false)),
     }
 }

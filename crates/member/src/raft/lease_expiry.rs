@@ -98,7 +98,7 @@ impl<D: Disk> RaftThread<D> {
             // Apply would refuse each of these entries, and the next pass would propose them again.
             return false;
         }
-        if self.member.admit_tombstones().is_err() {
+        if self.member.space.admit_tombstones().is_err() {
             // These leases are revoked when the disk has space for the tombstones of their keys.
             return false;
         }
@@ -106,7 +106,7 @@ impl<D: Disk> RaftThread<D> {
         let Some(mut lessor) = member.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {
             return true;
         };
-        let mut expired = lessor.expired(member.now(), etched_lease::EXPIRED_PER_PASS);
+        let mut expired = lessor.expired(member.lifecycle.now(), etched_lease::EXPIRED_PER_PASS);
         if expired.is_empty() {
             return false;
         }
@@ -187,12 +187,12 @@ impl<D: Disk> RaftThread<D> {
         else {
             return false;
         };
-        self.member.auth.authorize(&caller, Action::WriteLease(revoke.id), &*self.member).is_err()
+        self.member.authorizer.authorize_caller(&caller, Action::WriteLease(revoke.id)).is_err()
     }
 
     /// Proposes lease checkpoints. Returns whether more checkpoints may be due than fit into one proposal.
     fn checkpoint_leases(&mut self) -> bool {
-        let now = self.member.now();
+        let now = self.member.lifecycle.now();
         let Some(mut lessor) = self.member.leases.lessor.try_lock_for(LESSOR_LOCK_TIMEOUT) else {
             return true;
         };
@@ -232,7 +232,7 @@ mod tests {
     use crate::testing;
 
     async fn propose(member: &MemberState, kind: RequestKind, request: impl prost::Message) {
-        let outcome = member.propose(NoCredentials, kind, &request.encode_to_vec()).await;
+        let outcome = member.proposals.submit(NoCredentials, kind, &request.encode_to_vec()).await;
         outcome.expect("a working disk").result.expect("applied");
     }
 
@@ -248,7 +248,7 @@ mod tests {
 
     /// The remaining seconds of a lease on the leader.
     fn left(member: &MemberState, id: i64) -> i64 {
-        let lease = member.leases.lessor.lock().time_to_live(id, member.now(), false);
+        let lease = member.leases.lessor.lock().time_to_live(id, member.lifecycle.now(), false);
         lease.expect("a lease").remaining.expect("a leader")
     }
 
@@ -300,7 +300,7 @@ mod tests {
                 .await;
             }
             let mut lessor = state.leases.lessor.lock();
-            lessor.promote(state.now(), Duration::ZERO);
+            lessor.promote(state.lifecycle.now(), Duration::ZERO);
             drop(lessor);
             assert!(left(&state, 7) < 599, "{}", left(&state, 7));
         });

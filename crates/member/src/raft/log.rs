@@ -26,6 +26,7 @@ use crate::raft::interface::event::Event;
 use crate::raft::interface::inbox::Inbox;
 use crate::state::background::spawn_permanent;
 use crate::state::clock;
+use crate::state::config::Config;
 use crate::state::member::MemberState;
 use crate::store::database::checkpoint_log::CheckpointLog;
 
@@ -360,7 +361,7 @@ impl<D: Disk> LockedWriter<D> {
         member.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
         member.metrics.log_times.end_write(clock::now(), &self.times.syncs);
         observe(&self.times, &member.metrics);
-        report_slow_disk(&self.times, member);
+        report_slow_disk(&self.times, &member.config, &member.metrics);
     }
 
     /// Preallocates the next WAL file while disk space is available. If that fails, the WAL cannot grow beyond the
@@ -387,7 +388,7 @@ impl<D: Disk> LockedWriter<D> {
                     "no space for the WAL; raising alarm NOSPACE, unless the other members can continue"
                 );
             }
-            member.report_full_disk();
+            member.alarms.report_full_disk();
         }
     }
 }
@@ -411,12 +412,12 @@ fn observe(times: &IoTimes, metrics: &Metrics) {
 
 /// Logs the line by which etcd's runbooks recognize a slow disk. etcd's apply stage waits for the disk, whereas etched's
 /// requests wait here before they are applied. A single slow fsync is not logged.
-fn report_slow_disk(times: &IoTimes, member: &MemberState) {
+fn report_slow_disk(times: &IoTimes, config: &Config, metrics: &Metrics) {
     /// A lower `--warning-apply-duration` would report disks that are not slow.
     const EXPECTED_MIN: Duration = Duration::from_millis(100);
-    let expected = member.config.warning_apply.max(EXPECTED_MIN);
+    let expected = config.warning_apply.max(EXPECTED_MIN);
     for took in times.syncs.iter().filter(|took| **took > expected) {
-        if member.metrics.log_times.recent_sync(clock::now()) > Some(expected) {
+        if metrics.log_times.recent_sync(clock::now()) > Some(expected) {
             tracing::warn!(
                 ?took,
                 "expected-duration" = ?expected,

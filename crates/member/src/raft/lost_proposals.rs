@@ -46,7 +46,7 @@ impl<D: Disk> RaftThread<D> {
 
     /// Called when a snapshot ends this run. The next run proposes only the requests that are not in flight.
     pub(super) fn leave_waiters_to_next_run(&mut self) {
-        if self.member.leader().is_none() {
+        if self.member.raft.leader().is_none() {
             // The calls choose their timeout error from this run's status, which will never show another leader.
             self.end_wait_for_leader();
         }

@@ -193,7 +193,7 @@ impl<D: Disk> RaftThread<D> {
         self.starting = true;
         self.advance(clock::now())?;
         if self.member.raft.replayed > 0 {
-            report::state(&self.member);
+            report::state(&self.member.identity, &self.member.cluster);
         }
         // The replay may have taken a long time, so start the ticks only now.
         self.next_tick = clock::now();
@@ -216,9 +216,12 @@ impl<D: Disk> RaftThread<D> {
     fn become_sole_leader(&mut self) -> Result<(), Fatal> {
         self.node.campaign()?;
         self.advance(self.next_tick)?;
-        let attributes = crate::cluster::publish::attributes(&self.member);
+        let attributes =
+            crate::cluster::publish::attributes(&self.member.config, self.member.member_id);
         self.propose_own(RequestKind::ClusterMemberAttrSet, &attributes);
-        if let Some(request) = crate::cluster::own_version::initial_version(&self.member) {
+        if let Some(request) =
+            crate::cluster::own_version::initial_version(&self.member.config, &self.member.cluster)
+        {
             self.propose_own(RequestKind::ClusterVersionSet, &request);
         }
         self.advance(clock::now())
@@ -272,7 +275,7 @@ impl<D: Disk> RaftThread<D> {
             }
             Event::Unreachable(id) => self.node.report_unreachable(id),
             Event::Down(id) => {
-                self.node.set_time(self.member.now());
+                self.node.set_time(self.member.lifecycle.now());
                 self.node.report_down(id);
             }
             Event::Connected(id) => self.on_connected(id),
@@ -311,7 +314,7 @@ impl<D: Disk> RaftThread<D> {
         self.sync_apply_progress();
         self.run_timers(now);
         self.retry_lost_proposals();
-        self.propose()?;
+        self.drain_proposals()?;
         self.begin_reads(now);
         if self.node.syncs_inline() {
             let output = self.log.advance_inline(&mut self.node)?;
@@ -380,17 +383,21 @@ impl<D: Disk> RaftThread<D> {
 
     fn on_soft_state(&mut self, soft_state: SoftState) {
         let status = &self.member.raft.status;
-        let before = self.member.leader();
+        let before = self.member.raft.leader();
         let leader = MemberId::new(soft_state.leader);
         if leader.is_none() && before.is_some() {
-            status.leaderless_since.store(self.member.now().as_nanos() as u64, Ordering::Release);
+            status
+                .leaderless_since
+                .store(self.member.lifecycle.now().as_nanos() as u64, Ordering::Release);
         }
         status.leader.store(soft_state.leader, Ordering::Release);
         if leader.is_some() && leader != before {
             self.reads.leader_changed(clock::now());
             self.waits.on_new_leader();
             self.store_stall = StoreStall::new(clock::now());
-            status.leader_elected_at.store(self.member.now().as_nanos() as u64, Ordering::Release);
+            status
+                .leader_elected_at
+                .store(self.member.lifecycle.now().as_nanos() as u64, Ordering::Release);
             self.member.metrics.leader_changes.inc();
             self.member.metrics.events.observe_leader(self.node.term(), clock::now());
         }

@@ -3,7 +3,7 @@
 //! A member that applies its own removal keeps running for a while. Its peers may not know yet that the removal is
 //! committed, and may need its vote to find out. Its raft node informs them (`etched_consensus`). Once a voter rejects
 //! this member as removed, that voter has persisted the removal. The member then responds to the pending removal
-//! requests and stops ([`MemberState::stop_as_removed`](crate::state::member::MemberState::stop_as_removed)). It stops
+//! requests and stops ([`Lifecycle::stop_as_removed`](crate::lifecycle::Lifecycle::stop_as_removed)). It stops
 //! after [`CONFIRMATION_TIMEOUT`] in any case.
 //!
 //! A member can also miss its removal: the leader closes its streams to a removed member, so the message with the
@@ -59,6 +59,6 @@ impl<D: Disk> RaftThread<D> {
             members.remove(&self.member.member_id);
             self.respond(waiter, Ok(ApplyResponse::Members(members.into_values().collect())));
         }
-        self.member.stop_as_removed();
+        self.member.lifecycle.stop_as_removed();
     }
 }

@@ -66,8 +66,8 @@ impl<D: Disk> RaftThread<D> {
     /// # Errors
     /// Fails if the local log ends before that index, which means that the data is a stale copy.
     pub fn check_no_lost_entries(&self, survey: &Survey) -> Result<(), Fatal> {
-        let history = self.member.history();
-        let applied = survey.applied_by(self.member.as_caller(), &history);
+        let history = self.member.identity.history();
+        let applied = survey.applied_by(self.member.identity.as_caller(), &history);
         let last = self.node.last_index();
         if applied <= last || history.restored.is_some() {
             Ok(())
@@ -78,7 +78,7 @@ impl<D: Disk> RaftThread<D> {
 
     fn lost_entries_error(&self, commit: u64, last: u64) -> Fatal {
         let member = &self.member;
-        let history = self.member.history();
+        let history = self.member.identity.history();
         let finding = if history.restored.is_none() {
             let dir = member.config.paths().wal;
             DataFault::OlderCopy(lost_entries::record(
@@ -253,7 +253,7 @@ impl<D: Disk> RaftThread<D> {
     /// Updates the peer connections after a membership change.
     pub(super) fn update_connections(&mut self, change: &Change) {
         let own = self.member.member_id;
-        self.member.update_is_learner();
+        self.member.raft.update_is_learner(&self.member.cluster.read());
         if let Change::Remove(id) = change {
             self.snapshots.cancel(*id);
         }

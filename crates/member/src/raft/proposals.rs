@@ -20,7 +20,6 @@ use etched_wal::disk::Disk;
 use super::dropped::Reason;
 use super::{Fatal, RaftThread};
 use crate::state::clock;
-use crate::state::member::MemberState;
 
 /// Maximum total size of the proposals in one batch. Without this limit, a few hundred large values would be held in
 /// memory twice, and the first proposal would have to wait for the last.
@@ -31,26 +30,8 @@ const BATCH_BYTES_MAX: usize = 16 << 20;
 const UNAPPLIED_MAX: u64 = 5_000;
 
 /// Entries from peers are dropped while the size of the changes queued for apply and the flusher is at least this
-/// multiple of [`MemberState::unstored_bytes_max`].
+/// multiple of `Backlog::unstored_bytes_max`.
 const PEER_ENTRIES_MEMORY_FACTOR: usize = 4;
-
-impl MemberState {
-    /// Bytes of the committed changes that are not in the database file yet.
-    fn unstored_bytes(&self) -> usize {
-        self.raft.status.unapplied_bytes.load(Ordering::Acquire) + self.reader.memory_bytes()
-    }
-
-    /// Above this many unstored bytes, proposals with new data wait for the flusher.
-    fn unstored_bytes_max(&self) -> usize {
-        self.store.flush.waiting_bytes_max().min(self.raft.budgets.unstored)
-    }
-
-    /// Returns whether proposals that add data will soon have to wait for the flusher. Heavy writers should wait now,
-    /// so that other clients do not have to. Always false on a full disk, where such proposals are rejected.
-    pub fn flusher_is_behind(&self) -> bool {
-        self.unstored_bytes() >= self.unstored_bytes_max() / 4 * 3 && !self.disk_is_full()
-    }
-}
 
 impl<D: Disk> RaftThread<D> {
     pub(super) fn propose_own(&mut self, kind: RequestKind, message: &impl prost::Message) {
@@ -85,7 +66,7 @@ impl<D: Disk> RaftThread<D> {
         !self.changes.is_empty() || !self.forwarded_changes.is_empty()
     }
 
-    /// Returns whether [`Self::propose`] could submit any queued proposal now.
+    /// Returns whether [`Self::drain_proposals`] could submit any queued proposal now.
     pub(super) fn can_propose(&self) -> bool {
         let has_own = !self.waiting.is_empty() && self.has_space_for_data()
             || self.has_changes() && self.node.accepts_conf_changes();
@@ -93,8 +74,8 @@ impl<D: Disk> RaftThread<D> {
             || !self.forwarded.is_empty() && self.accepts_forwarded()
     }
 
-    pub(super) fn propose(&mut self) -> Result<(), Fatal> {
-        if self.node.leader() != 0 && self.member.leader().is_none() {
+    pub(super) fn drain_proposals(&mut self) -> Result<(), Fatal> {
+        if self.node.leader() != 0 && self.member.raft.leader().is_none() {
             self.end_wait_for_leader();
         }
         self.propose_forwarded();
@@ -103,12 +84,12 @@ impl<D: Disk> RaftThread<D> {
             self.drop_abandoned_changes();
             return Ok(());
         }
-        if self.member.disk_is_full() {
+        if self.member.space.disk_is_full() {
             self.refuse_new_data();
         }
         if self.has_space_for_data() {
-            let most = self.memory_left().min(self.log.batch_bytes_max());
-            self.take_waiting(most.min(BATCH_BYTES_MAX));
+            let max_bytes = self.memory_left().min(self.log.batch_bytes_max());
+            self.take_waiting(max_bytes.min(BATCH_BYTES_MAX));
         } else {
             self.drop_abandoned();
         }
@@ -134,7 +115,7 @@ impl<D: Disk> RaftThread<D> {
     /// without ever seeing a leader fails with [`Error::DeadlineExceeded`], which the Go client retries, so such a
     /// write must never be proposed. After this call, timeouts return a different error.
     pub(super) fn end_wait_for_leader(&mut self) {
-        let now = self.member.now().as_nanos() as u64;
+        let now = self.member.lifecycle.now().as_nanos() as u64;
         self.member.raft.status.leader_elected_at.store(now, Ordering::Release);
         // Pairs with the fence in `timeout_error`: either the client's thread sees this time, or this thread sees the
         // cancellation.
@@ -163,17 +144,18 @@ impl<D: Disk> RaftThread<D> {
 
     /// Bytes of the committed changes that are not in the database file yet.
     pub(super) fn unstored_bytes(&self) -> usize {
-        self.member.unstored_bytes()
+        self.member.backlog.unstored_bytes()
     }
 
     /// Returns the remaining byte budget for records that are not yet in the database file.
     pub(super) fn memory_left(&self) -> usize {
-        self.member.unstored_bytes_max().saturating_sub(self.unstored_bytes())
+        self.member.backlog.unstored_bytes_max().saturating_sub(self.unstored_bytes())
     }
 
     /// Returns whether apply and the flusher are so far behind that entries from peers are dropped.
     fn store_is_behind(&self) -> bool {
-        self.unstored_bytes() >= PEER_ENTRIES_MEMORY_FACTOR * self.member.unstored_bytes_max()
+        self.unstored_bytes()
+            >= PEER_ENTRIES_MEMORY_FACTOR * self.member.backlog.unstored_bytes_max()
     }
 
     /// Returns whether the entries in a leader's message can be accepted now.
@@ -196,7 +178,7 @@ impl<D: Disk> RaftThread<D> {
         !self.store_is_behind() && (!flush.has_little_space() || fits())
     }
 
-    /// Rejects proposals that add data while the disk is full, with the error of [`MemberState::check_quota`]. The
+    /// Rejects proposals that add data while the disk is full, with the error of `Space::check_quota`. The
     /// NOSPACE alarm is about to be raised, so apply would reject these proposals anyway, and in the WAL they would use
     /// space that deletions need. Other proposals are not affected.
     fn refuse_new_data(&mut self) {

@@ -167,7 +167,7 @@ impl<D: Disk> SteppedMember<D> {
 
     /// Delivers a message from a peer, then settles the member.
     pub fn receive(&mut self, message: raftpb::Message) -> Result<(), Error> {
-        crate::peers::receive(&self.state, message)?;
+        crate::peers::receive(&self.state.raft, &self.state.peers, message)?;
         self.settle()
     }
 

@@ -63,7 +63,7 @@ impl<D: Disk> RaftThread<D> {
         } else if network >= timeout {
             // The thread is blocked on the database file, and no lease expires until it runs again.
             "a network thread"
-        } else if flusher >= DISK_STALL_MAX && self.member.flusher_is_behind() {
+        } else if flusher >= DISK_STALL_MAX && self.member.backlog.flusher_is_behind() {
             "the database disk"
         } else {
             return;

@@ -137,7 +137,7 @@ fn leases_after_expiry(prepare: impl Fn(&mut RaftThread<SimDisk>)) -> Vec<i64> {
     propose(&mut raft_thread, RequestKind::LeaseGrant, &pb::LeaseGrantRequest { id: 7, ttl: 600 });
     raft_thread.advance(now).expect("a working disk");
     // Both leases expire before these requests are on disk.
-    let later = raft_thread.member.now() + Duration::from_millis(2500);
+    let later = raft_thread.member.lifecycle.now() + Duration::from_millis(2500);
     assert_eq!(raft_thread.member.leases.lessor.lock().expired(later, 0), [0; 0]);
     raft_thread.propose_due_leases(now);
     raft_thread.advance(now).expect("a working disk");
@@ -248,7 +248,7 @@ async fn a_leader_that_has_slept_ends_no_lease_before_it_knows_that_it_leads() {
     raft_thread.advance(clock::now()).expect("a working disk");
     drop(raft_thread.apply.drain().expect("a working disk"));
     let state = Arc::clone(&raft_thread.member);
-    state.leases.lessor.lock().promote(state.now(), Duration::ZERO);
+    state.leases.lessor.lock().promote(state.lifecycle.now(), Duration::ZERO);
     let runs_out = state.leases.lessor.lock().next_due().expect("it has a second");
     tokio::time::advance(runs_out + state.config.election_timeout).await;
     raft_thread.handle_events(&mut Vec::new()).expect("a working disk");
@@ -340,7 +340,7 @@ async fn a_member_answers_the_call_for_its_removal_when_a_voter_refuses_it_as_re
         2,
         "nothing is committed without member 9"
     );
-    state.stop_as_removed();
+    state.lifecycle.stop_as_removed();
     // The response does not wait for the next tick.
     raft_thread.advance(raft_thread.next_tick - Duration::from_millis(1)).expect("a working disk");
     assert_eq!(
@@ -424,7 +424,7 @@ fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
     let mut raft_thread = member();
     let mut now = clock::now();
     change(&mut raft_thread, ConfChangeKind::AddNode, 9);
-    while raft_thread.member.leader().is_some() {
+    while raft_thread.member.raft.leader().is_some() {
         raft_thread.advance(now).expect("a working disk");
         now += raft_thread.member.config.heartbeat_interval;
     }
@@ -445,7 +445,7 @@ fn a_write_that_times_out_just_before_a_leader_comes_is_not_proposed() {
         ..Default::default()
     };
     raft_thread.node.step(heartbeat).expect("a valid message");
-    raft_thread.propose().expect("a working disk");
+    raft_thread.drain_proposals().expect("a working disk");
     assert!(!raft_thread.has_proposals());
     assert_eq!([1, 2].map(|id| raft_thread.waiters.contains(id)), [false, true]);
 }

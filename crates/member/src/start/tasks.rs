@@ -52,17 +52,17 @@ async fn run_jobs(member: &Arc<MemberState>) {
     let MemberState { config, store, reader, raft, metrics, lifecycle, .. } = &**member;
     let proposer = Proposer::new(member);
     let threads = &lifecycle.threads;
-    let rounds = member.job_ticker();
-    let rank = || member.cluster().members.range(..member.member_id).count();
+    let ticker = member.lifecycle.job_ticker();
+    let rank = || member.cluster.read().members.range(..member.member_id).count();
     let defragment = async || defragment::run_automatic(Arc::clone(member)).await;
     let upkeep = async {
         // Wait until the member is published, because it has applied its log by then.
         member.lifecycle.published().await;
         tokio::join!(
-            upkeep::alarm::run(rounds, config, store, threads, proposer),
-            upkeep::shrink::run(rounds, config, store, reader, threads, rank, defragment),
-            upkeep::history::run(rounds, config, store, reader, proposer),
-            upkeep::index::run(rounds, store, reader, raft, threads)
+            upkeep::alarm::run(ticker, config, store, threads, proposer),
+            upkeep::shrink::run(ticker, config, store, reader, threads, rank, defragment),
+            upkeep::history::run(ticker, config, store, reader, proposer),
+            upkeep::index::run(ticker, store, reader, raft, threads)
         );
     };
     // Run the preload and the check in sequence, because they would compete for the disk.
@@ -72,7 +72,7 @@ async fn run_jobs(member: &Arc<MemberState>) {
         upkeep::check::run(store, raft, metrics, threads).await;
     };
     tokio::join!(
-        async { raft.fail(upkeep::directories::run(rounds, store, threads).await) },
+        async { raft.fail(upkeep::directories::run(ticker, store, threads).await) },
         upkeep,
         read_file,
         auto_compaction::run(config.auto_compaction, reader, proposer),

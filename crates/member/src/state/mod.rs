@@ -1,10 +1,19 @@
-//! The settings, the clock, and the type that combines all shared state. This module starts no work.
+//! The settings, the clock, and the shared state of a member, with one module per subject. This module starts no work.
 
-pub mod access;
+pub mod alarms;
 pub mod background;
+pub mod backlog;
 pub mod blocking;
 pub mod clock;
+pub mod cluster;
 pub mod config;
+mod encoder;
 pub mod gate;
+pub mod identity;
 pub mod member;
+mod on_cancel;
+pub mod proposals;
+pub mod reads;
 pub mod request_id;
+pub mod space;
+pub(crate) mod timeouts;

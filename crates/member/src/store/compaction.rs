@@ -9,11 +9,14 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;
 use etched_apply::response::{ApplyResponse, Outcome};
 use etched_authentication::HasCredentials;
+use etched_mvcc::Reader;
 use etched_proto::etcdserverpb::CompactionRequest;
 use prost::Message as _;
 
 use crate::state::blocking::{self, IfRefused};
+use crate::state::cluster::SharedCluster;
 use crate::state::member::MemberState;
+use crate::state::reads::Reads;
 
 /// Proposes a compaction at the requested revision, or at one just below it.
 ///
@@ -24,9 +27,10 @@ pub async fn propose(
     credentials: impl HasCredentials,
     request: CompactionRequest,
 ) -> Result<Outcome, Error> {
-    let revision = safe_revision(member, request.revision).await?;
+    let revision =
+        safe_revision(&member.reads, &member.cluster, &member.reader, request.revision).await?;
     let body = CompactionRequest { revision, ..request }.encode_to_vec();
-    let mut outcome = member.propose(credentials, RequestKind::Compaction, &body).await?;
+    let mut outcome = member.proposals.submit(credentials, RequestKind::Compaction, &body).await?;
     if revision < request.revision && matches!(outcome.result, Err(Error::Compacted)) {
         // Report success, because the previous compaction already removed everything that this compaction may safely
         // remove.
@@ -35,16 +39,21 @@ pub async fn propose(
     Ok(outcome)
 }
 
-async fn safe_revision(member: &MemberState, revision: i64) -> Result<i64, Error> {
-    let alone = member.cluster.read().members.len() < 2;
-    if alone || revision <= member.reader.compact_revision() {
+async fn safe_revision(
+    reads: &Reads,
+    cluster: &SharedCluster,
+    reader: &Reader,
+    revision: i64,
+) -> Result<i64, Error> {
+    let is_single_member = cluster.read().members.len() < 2;
+    if is_single_member || revision <= reader.compact_revision() {
         return Ok(revision);
     }
-    if revision > member.reader.current_revision() {
+    if revision > reader.current_revision() {
         // Catch up first, because the client may have seen the revision on a member that is further ahead.
-        member.wait_for_linearizable_read().await?;
+        reads.wait_for_linearizable_read().await?;
     }
-    let reader = member.reader.clone();
+    let reader = reader.clone();
     let found =
         blocking::run(IfRefused::RunHere, move || match reader.safe_compact_revision(revision) {
             // No revision after the last compaction is safe, or another compaction has happened in the meantime.

@@ -28,12 +28,12 @@ impl Running {
         pass(100).await;
         self.state.store.disk.on_commit_no_space();
         self.files.disk.set_store_free_bytes(Some(0));
-        self.state.report_full_disk();
+        self.state.alarms.report_full_disk();
         pass(1000).await;
     }
 
     fn has_left_and_alarm(&self) -> (bool, bool) {
-        (self.state.repair.fault.get().is_some(), self.state.has_nospace_alarm())
+        (self.state.repair.fault.get().is_some(), self.state.cluster.has_nospace_alarm())
     }
 }
 

@@ -72,7 +72,7 @@ impl Running {
             Some(DataFault::Damage(Damage { kind: DamageKind::Divergence, .. })) => "repair",
             Some(DataFault::Outvoted(_)) => "stop",
             Some(other) => panic!("{other}"),
-            None if self.state.cluster().has_alarm(AlarmType::Corrupt) => "alarm",
+            None if self.state.cluster.read().has_alarm(AlarmType::Corrupt) => "alarm",
             None => "none",
         }
     }

@@ -110,18 +110,18 @@ fn the_origin_is_learned_only_from_members_that_follow_the_same_leader() {
     for (origin, wanted) in [(Some(7), 7), (None, UNRECORDED_ORIGIN)] {
         with_member(&[], async |member| {
             member.state.repair.history.lock().origin = None;
-            let mut same = member.state.history();
+            let mut same = member.state.identity.history();
             let mut later = history(8, 20);
             same.origin = origin;
             later.record(30, 3, None);
             member.others.run(member.view(2));
             member.others.run(ClusterView { history: Some(later), ..view(3) });
             member.monitor().await;
-            assert_eq!(member.state.history().origin, None);
+            assert_eq!(member.state.identity.history().origin, None);
             assert_eq!(member.others.asked(STATUS), [2, 3].repeat(3), "the pause doubles");
             member.others.run(ClusterView { history: Some(same), ..view(3) });
             pass(10_000).await;
-            assert_eq!(member.state.history().origin, Some(wanted));
+            assert_eq!(member.state.identity.history().origin, Some(wanted));
             assert_eq!(member.others.asked(STATUS), [2, 3]);
         });
     }

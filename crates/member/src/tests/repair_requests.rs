@@ -116,7 +116,10 @@ fn only_the_damaged_process_at_the_url_of_another_member_gets_the_store() {
         while let Some(part) = rows.chunks.recv().await {
             part.unwrap();
         }
-        assert_eq!(member.state.peers_under_repair(), [2]);
+        assert_eq!(
+            member.state.repair.peers_under_repair(|id| member.state.peers.active_since(id)),
+            [2]
+        );
         member.expect_audit("member 2");
     });
 }
@@ -145,14 +148,14 @@ fn a_refused_joiner_changes_no_member() {
     with_member(&[AutoJoin], async |member| {
         let refusal = async |id, change: &dyn Fn(&mut JoinRequest)| {
             let mut request = join_request(member, id);
-            let before = member.state.members();
+            let before = member.state.cluster.members();
             change(&mut request);
             let refusal = member.json::<Joined>(JOIN, &request).await.unwrap_err();
-            assert_eq!(member.state.members(), before);
+            assert_eq!(member.state.cluster.members(), before);
             refusal
         };
         let proof = |secret, id| JoinSecret::new(secret).prove(&urls(id));
-        let mut config = member.state.config.clone();
+        let mut config = (*member.state.config).clone();
         config.initial_cluster_token.push('2');
         let token = join::token_hash(&config);
         let stranger = Caller { cluster_id: 1, member_id: 2 };
@@ -263,7 +266,7 @@ fn a_learner_with_the_gate_asks_for_its_promotion_once_it_is_published() {
     for gates in [&[AutoJoin][..], &[]] {
         with_member(gates, async |Running { state: member, others, stop, .. }| {
             member.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
-            member.update_is_learner();
+            member.raft.update_is_learner(&member.cluster.read());
             member.lifecycle.unpublish();
             let task = spawn_local(promote::run(Arc::clone(member), stop.subscribe()));
             pass(1100).await;
@@ -301,7 +304,7 @@ fn a_status_is_confirmed_only_by_a_quorum() {
 fn a_learner_asks_the_leader_first() {
     with_member(&[AutoJoin], async |Running { state: member, others, stop, .. }| {
         member.cluster.write().members.get_mut(&1).unwrap().is_learner = true;
-        member.update_is_learner();
+        member.raft.update_is_learner(&member.cluster.read());
         member.raft.status.leader.store(3, Ordering::Release);
         spawn_local(promote::run(Arc::clone(member), stop.subscribe()));
         pass(300).await;

@@ -174,6 +174,6 @@ impl Running {
 
     /// The view of another member with the same log.
     pub(super) fn view(&self, id: u64) -> ClusterView {
-        ClusterView { history: Some(self.state.history()), ..fake_peers::view(id) }
+        ClusterView { history: Some(self.state.identity.history()), ..fake_peers::view(id) }
     }
 }

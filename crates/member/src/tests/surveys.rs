@@ -174,7 +174,7 @@ fn callers_are_valid_distinct_and_few() {
 
 #[tokio::test(start_paused = true)]
 async fn a_member_is_under_repair_until_it_connects_again_or_is_silent_for_long() {
-    let state = RepairState::new(PeersFile::default(), Vec::new(), None, Duration::ZERO);
+    let state = RepairState::new(PeersFile::default(), Vec::new(), None);
     let asked = clock::now();
     (2..=4).for_each(|id| state.mark_under_repair(id));
     pass(29_000).await;

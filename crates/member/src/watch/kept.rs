@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use etched_apply::users::Users;
+use etched_authentication::Auth;
 use etched_mvcc::Reader;
 use etched_watch::{Access, CatchUp, Hub};
 
 use super::permissions::access;
-use crate::state::member::MemberState;
 
 /// The paused hub of a member that has stopped, and the users for whom its watches were last checked.
 #[derive(Clone)]
@@ -20,8 +20,8 @@ pub struct KeptWatches {
 }
 
 impl KeptWatches {
-    pub fn new(member: &MemberState) -> Self {
-        Self { hub: Arc::clone(&member.hub), users: Arc::clone(member.auth.users()) }
+    pub fn new(hub: &Arc<Hub>, auth: &Auth) -> Self {
+        Self { hub: Arc::clone(hub), users: Arc::clone(auth.users()) }
     }
 
     /// Continues the watches on the store of `reader`, before any entry is applied to it. Returns `None` if the hub had

@@ -7,11 +7,12 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::AuthRequest;
 use etched_apply::users::Users;
 use etched_auth_store::{Action, Caller, LeaseKeys};
-use etched_authentication::Credentials;
+use etched_authentication::{Auth, Credentials};
 use etched_proto::etcdserverpb::WatchCreateRequest;
-use etched_watch::{Access, PermissionCheck, Stream, WatchCreateError};
+use etched_watch::{Access, Hub, PermissionCheck, Stream, WatchCreateError};
 
-use crate::state::member::MemberState;
+use crate::auth::callers::Authorizer;
+use crate::watch::wakes::StreamWakers;
 
 /// Formats the reason for rejecting or canceling a watch. It uses the format of a Go gRPC status, because etcd's
 /// clients parse it.
@@ -20,7 +21,7 @@ pub fn watch_refusal(error: Error) -> String {
     format!("rpc error: code = {code:?} desc = {text}")
 }
 
-impl MemberState {
+impl Authorizer {
     /// Creates a watch that receives only events that its user may read. The token is checked only at creation. As in
     /// etcd, an invalid start revision is rejected first. For `seen`, see [`Stream::create_after`].
     ///
@@ -48,36 +49,41 @@ impl MemberState {
             if self.lifecycle.is_restarting() {
                 return Err(Error::Stopped);
             }
-            self.auth.authorize(&caller, Action::Watch(create), self)
+            self.authorize_caller(&caller, Action::Watch(create))
         })
     }
+}
 
-    /// Rechecks the permissions of all watches. Called after `change` to users or roles is applied, and before any
-    /// later entry.
-    ///
-    /// Editing a role requires a revocation followed by a grant. A watch therefore stays open until it would deliver an
-    /// event that its user may not read.
-    pub(crate) fn end_forbidden_watches(&self, change: &AuthRequest) {
-        let may_forbid = matches!(
-            change,
-            AuthRequest::AuthEnable(_)
+/// Rechecks the permissions of all watches. Called after `change` to users or roles is applied, and before any
+/// later entry.
+///
+/// Editing a role requires a revocation followed by a grant. A watch therefore stays open until it would deliver an
+/// event that its user may not read.
+pub(crate) fn end_forbidden_watches(
+    auth: &Auth,
+    hub: &Hub,
+    stream_wakers: &StreamWakers,
+    change: &AuthRequest,
+) {
+    let may_forbid = matches!(
+        change,
+        AuthRequest::AuthEnable(_)
                 | AuthRequest::AuthUserDelete(_)
                 | AuthRequest::AuthUserRevokeRole(_)
                 | AuthRequest::AuthRoleDelete(_)
                 | AuthRequest::AuthRoleRevokePermission(_)
                 // A grant replaces an older permission for the same keys.
                 | AuthRequest::AuthRoleGrantPermission(_)
-        );
-        if !may_forbid || !self.auth.is_enabled() {
-            return;
-        }
-        let wakes = self.hub.recheck_permissions(|user, key, range_end| {
-            let is_deleted =
-                matches!(change, AuthRequest::AuthUserDelete(deleted) if deleted.name == user);
-            access(self.auth.users(), user, is_deleted, key, range_end)
-        });
-        self.wakes.wake(wakes);
+    );
+    if !may_forbid || !auth.is_enabled() {
+        return;
     }
+    let wakes = hub.recheck_permissions(|user, key, range_end| {
+        let is_deleted =
+            matches!(change, AuthRequest::AuthUserDelete(deleted) if deleted.name == user);
+        access(auth.users(), user, is_deleted, key, range_end)
+    });
+    stream_wakers.wake(wakes);
 }
 
 /// Decides what happens to a watch of `user` while authentication is enabled.

@@ -338,7 +338,7 @@ pub(crate) fn start_on<D: Disk>(
     let member = Arc::clone(&booted.state);
     first.block_on(standby::check_opened(&booted, &survey, initialized))?;
     let remotes = initial_cluster.map(|cluster| cluster.remotes).unwrap_or_default();
-    etched_member::peers::connect(&member, &remotes);
+    etched_member::peers::connect(&member.cluster, &member.peers, member.member_id, &remotes);
     let flusher = booted.flusher.take().expect("taken once");
     let flusher = spawn_critical("flusher", &member, move |_| flusher.run());
     if let Err(failure) = booted.raft_thread.start() {
@@ -434,7 +434,7 @@ impl Threads {
         // A snapshot that is still being received is aborted when its connection closes.
         let _ = self.stop_peers.send(true);
         join(self.peers);
-        member.join_threads();
+        member.lifecycle.join_threads();
         member.audit.as_ref().inspect(|audit| audit.flush());
         self.spans
     }
@@ -523,7 +523,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a folder");
         let (member, client) = crate::stop_tests::with_a_slow_client(&directory);
         drop(client);
-        member.state.stop_as_removed();
+        member.state.lifecycle.stop_as_removed();
         runtime().expect("a runtime").block_on(async {
             let mut end = std::pin::pin!(until_stopping(
                 &member.state.lifecycle,
@@ -532,8 +532,8 @@ mod tests {
             ));
             let _ = tokio::time::timeout(Duration::ZERO, &mut end).await;
             let state = Arc::clone(&member.state);
-            let told = tokio::task::spawn_blocking(move || state.stop_as_removed());
-            assert!(tokio::time::timeout(Duration::from_secs(60), told).await.is_ok());
+            let stopping = tokio::task::spawn_blocking(move || state.lifecycle.stop_as_removed());
+            assert!(tokio::time::timeout(Duration::from_secs(60), stopping).await.is_ok());
         });
         member.stop();
     }

@@ -100,13 +100,13 @@ pub(super) async fn distribute<C>(
 ) -> Vec<JoinHandle<()>> {
     let mut threads = vec![first];
     let mut started = Vec::new();
-    let mut round = frontend.latest().member.job_ticker().next_tick();
+    let mut round = frontend.latest().member.lifecycle.job_ticker().next_tick();
     loop {
         let connection = tokio::select! {
             Some(connection) = accepted.recv() => connection,
             () = tokio::time::sleep_until(round), if threads_max > 1 => {
                 threads.iter_mut().for_each(NetworkThread::take_sample);
-                round = frontend.latest().member.job_ticker().next_tick();
+                round = frontend.latest().member.lifecycle.job_ticker().next_tick();
                 continue;
             }
             _ = stopped.wait_for(|stop| *stop) => return started,

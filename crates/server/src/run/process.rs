@@ -252,14 +252,14 @@ async fn drop_when_unused(replaced: Option<Arc<MemberState>>) {
 
 /// Aborts all responses immediately. Then joins the threads, so that no thread accesses the files during the repair.
 fn abort(running: RunningMember, ports: &Ports) {
-    let has_led = running.state.is_leader();
+    let has_led = running.state.raft.is_leader();
     ports.release();
     running.abandon();
     let RunningMember { state: member, network, threads, .. } = running;
     let Threads { peers, catch_up, flusher, raft_thread, .. } = threads;
     network.close();
     [peers, catch_up, flusher, raft_thread].into_iter().for_each(join);
-    member.join_threads();
+    member.lifecycle.join_threads();
     if has_led {
         std::thread::sleep(FAILOVER_DELAY);
     }
@@ -276,7 +276,7 @@ pub(super) fn after_failed_replay<D: Disk>(
     member.peers.transport().inspect(|transport| transport.stop());
     member.store.stop_flusher();
     join(flusher);
-    member.join_threads();
+    member.lifecycle.join_threads();
     match member.store.damage() {
         Some(damage) => etched_mvcc::Error::from(etched_mvcc::RecordsError(damage)).into(),
         None if member.store.has_failed_for_space() => StartError::Io {

@@ -30,7 +30,7 @@ async fn waiting_stream(member: &mut Member, client: &mut Client) -> Call {
     let leases = [(ENDING, hour), (LIVING, DAY)];
     member.load(RequestKind::LeaseGrant, leases.map(|(id, ttl)| pb::LeaseGrantRequest { id, ttl }));
     let state = &member.state;
-    let later = state.now() + Duration::from_secs(2 * hour as u64);
+    let later = state.lifecycle.now() + Duration::from_secs(2 * hour as u64);
     assert_eq!(state.internals().lessor.lock().expired(later, 2), [ENDING]);
     let mut stream = client.open(KEEP_ALIVE).await;
     let mut asked = 0;

@@ -50,7 +50,8 @@ async fn there_is_space(member: &MemberState) {
         alarm: alarm as i32,
     };
     // Ignore errors, because the disk may crash before the request completes.
-    let _ = member.propose(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
+    let _ =
+        member.proposals.submit(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
 }
 
 fn fault_case(seed: u64) {

@@ -299,7 +299,7 @@ fn a_crash_at_any_step_of_the_first_start_leaves_a_member_that_knows_itself() {
             disk.restart(loss);
             let case = format!("crash after {crash_at}, {loss:?}");
             let booted = start(&disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-            let cluster = booted.state.cluster().clone();
+            let cluster = booted.state.cluster.read().clone();
             let names: Vec<&str> = cluster.members.values().map(|own| own.name.as_str()).collect();
             assert_eq!(names, ["default"], "{case}");
             assert!(cluster.members.contains_key(&booted.state.member_id), "{case}");
@@ -340,7 +340,7 @@ fn a_token_that_only_the_end_of_the_log_knows_is_no_good_after_a_restart() {
     let disk = SimDisk::new();
     let caller = |member: &MemberState, token: &str| {
         let token = http::HeaderValue::from_str(token).expect("letters");
-        member.caller(&Credentials::new(Some(&token), None, false))
+        member.authorizer.caller(&Credentials::new(Some(&token), None, false))
     };
     let token = with_member(start(&disk).expect("a fresh member"), async |member, _| {
         let name = || etched_auth_store::ROOT.to_owned();
@@ -356,7 +356,8 @@ fn a_token_that_only_the_end_of_the_log_knows_is_no_good_after_a_restart() {
             pb::InternalAuthenticateRequest { name: name(), simple_token, ..Default::default() };
         let body = login.encode_to_vec();
         let outcome = member
-            .propose(NoCredentials, RequestKind::Authenticate, &body)
+            .proposals
+            .submit(NoCredentials, RequestKind::Authenticate, &body)
             .await
             .expect("an answer");
         let Ok(ApplyResponse::Auth(response)) = outcome.result else { panic!("{outcome:?}") };
@@ -375,7 +376,8 @@ fn a_token_that_only_the_end_of_the_log_knows_is_no_good_after_a_restart() {
 async fn set_alarm(member: &MemberState, action: pb::alarm_request::AlarmAction) {
     let alarm = pb::AlarmType::Nospace as i32;
     let request = pb::AlarmRequest { action: action as i32, member_id: 7, alarm };
-    let outcome = member.propose(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
+    let outcome =
+        member.proposals.submit(NoCredentials, RequestKind::Alarm, &request.encode_to_vec()).await;
     assert!(outcome.is_ok_and(|outcome| outcome.result.is_ok()), "{action:?}");
 }
 
@@ -414,12 +416,16 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         while member.reader.memory_bytes()
             < etched_member::store::database::flush_queue::MEMORY_TABLE_BYTES_MAX
         {
-            member.propose(NoCredentials, RequestKind::Put, &large).await.expect("there is memory");
+            member
+                .proposals
+                .submit(NoCredentials, RequestKind::Put, &large)
+                .await
+                .expect("there is memory");
         }
         let last = member.reader.current_revision();
         tokio::select! {
             biased;
-            _ = member.propose(NoCredentials, RequestKind::Put, &large) => panic!("a put found memory"),
+            _ = member.proposals.submit(NoCredentials, RequestKind::Put, &large) => panic!("a put found memory"),
             () = set_alarm(&member, AlarmAction::Activate) => {}
         }
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
@@ -431,7 +437,8 @@ fn with_the_memory_full_alarms_and_deletes_pass_and_an_abandoned_put_is_forgotte
         let flusher = std::thread::spawn(move || flusher.run());
         member.internals().flush.commit_now().await.expect("the flusher writes all");
         let outcome = member
-            .propose(NoCredentials, RequestKind::Put, &put(1))
+            .proposals
+            .submit(NoCredentials, RequestKind::Put, &put(1))
             .await
             .expect("there is memory again");
         assert_eq!(outcome.revision, last + 2, "the abandoned put is not carried out");
@@ -456,20 +463,23 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
             pb::PutRequest { key: "k".into(), value: vec![0; 1000].into(), ..Default::default() };
         let mut puts = 0;
         let body = put.encode_to_vec();
-        while member.check_quota(1).is_ok() {
+        while member.space.check_quota(1).is_ok() {
             // The alarm may be raised between the check and the put.
             member
-                .propose(NoCredentials, RequestKind::Put, &body)
+                .proposals
+                .submit(NoCredentials, RequestKind::Put, &body)
                 .await
                 .expect("the log takes what was let in");
             puts += 1;
             assert!(puts < 40, "the log has no room for all these");
         }
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
-        let deleted =
-            member.propose(NoCredentials, RequestKind::DeleteRange, &delete.encode_to_vec()).await;
+        let deleted = member
+            .proposals
+            .submit(NoCredentials, RequestKind::DeleteRange, &delete.encode_to_vec())
+            .await;
         assert!(deleted.is_ok_and(|deleted| deleted.result.is_ok()), "a delete is still taken");
-        assert!(member.cluster().has_alarm(pb::AlarmType::Nospace));
+        assert!(member.cluster.read().has_alarm(pb::AlarmType::Nospace));
         disk.set_capacity(None);
     });
 }
@@ -478,8 +488,8 @@ fn without_space_for_the_next_file_of_the_log_puts_are_refused_and_the_member_li
 fn above_the_quota_what_adds_nothing_is_let_in() {
     let config = Config { quota_bytes: Some(1), ..config() };
     let booted = start_as(&SimDisk::new(), config).expect("a fresh member");
-    assert!(booted.state.check_quota(0).is_ok());
-    assert!(booted.state.check_quota(1).is_err());
+    assert!(booted.state.space.check_quota(0).is_ok());
+    assert!(booted.state.space.check_quota(1).is_err());
 }
 
 #[test]

@@ -44,15 +44,16 @@ struct State {
 
 fn state(member: &MemberState) -> State {
     let (hash, revision) = member.reader.hash_kv(0).expect("the current revision");
-    let lessor = member.lessor();
+    let lessor = member.leases.lessor();
     let mut ids = lessor.leases();
     ids.sort_unstable();
     let lease = |id| {
-        let lease = lessor.time_to_live(id, member.now(), true).expect("it is in the list");
+        let lease =
+            lessor.time_to_live(id, member.lifecycle.now(), true).expect("it is in the list");
         (id, lease.granted, lease.keys)
     };
     let leases = ids.into_iter().map(lease).collect();
-    let cluster = member.cluster().clone();
+    let cluster = member.cluster.read().clone();
     State { hash: hash.hash, revision, leases, roles: roles(member), cluster }
 }
 
@@ -67,7 +68,7 @@ async fn put(member: &MemberState, number: u32) {
 async fn fill(member: &MemberState) {
     for (id, ttl) in [(7, 600), (8, 700)] {
         let grant = pb::LeaseGrantRequest { id, ttl }.encode_to_vec();
-        let granted = member.propose(NoCredentials, RequestKind::LeaseGrant, &grant).await;
+        let granted = member.proposals.submit(NoCredentials, RequestKind::LeaseGrant, &grant).await;
         assert!(granted.is_ok_and(|outcome| outcome.result.is_ok()));
     }
     let put = pb::PutRequest { key: "leased".into(), lease: 7, ..Default::default() };

@@ -82,7 +82,8 @@ impl Etcds {
             }
             let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
             let granted = member
-                .propose(NoCredentials, RequestKind::LeaseGrant, &grant.encode_to_vec())
+                .proposals
+                .submit(NoCredentials, RequestKind::LeaseGrant, &grant.encode_to_vec())
                 .await;
             granted.expect("a working disk").result.expect("it is granted");
             let role = pb::AuthRoleAddRequest { name: "role".to_owned() };
@@ -183,7 +184,7 @@ fn a_directory_is_taken_over_with_what_its_log_has_behind_the_database() {
     let disk = etcds.lay();
     let booted = start(&disk).expect("a whole directory");
     assert_eq!(state(&booted.state), etcds.state);
-    assert!(booted.state.lessor().exists(7));
+    assert!(booted.state.leases.lessor().exists(7));
     assert_eq!(booted.state.auth.revision(), 2);
     assert_eq!(disk.read(Path::new(KEPT)).expect("kept"), etcds.database);
     assert_eq!(names(&disk), ["db", "db.etcd-3.7"]);
@@ -475,9 +476,9 @@ fn a_member_of_a_cluster_is_taken_over_and_waits_for_the_others() {
     let change = conf_change(ConfChangeKind::AddNode, 0xabc, other);
     append(&disk, EntryKind::ConfChange, change);
     let booted = start(&disk).expect("a member");
-    assert_eq!(booted.state.cluster().members.keys().collect::<Vec<_>>(), [&0xabc, &OWN]);
+    assert_eq!(booted.state.cluster.read().members.keys().collect::<Vec<_>>(), [&0xabc, &OWN]);
     assert_eq!(state(&booted.state), etcds.state);
-    assert!(!booted.state.is_leader() && !booted.state.lifecycle.is_published());
+    assert!(!booted.state.raft.is_leader() && !booted.state.lifecycle.is_published());
 }
 
 #[test]
@@ -504,7 +505,7 @@ fn a_change_of_members_that_etcd_refused_is_none() {
         hard_state.commit = entries.last().expect("one entry at least").index;
     });
     let booted = start(&disk).expect("a lone member");
-    let before = booted.state.cluster().clone();
+    let before = booted.state.cluster.read().clone();
     assert_eq!(before.members.keys().collect::<Vec<_>>(), [&OWN]);
     assert!(before.removed.is_empty());
     assert_eq!(state(&booted.state), etcds.state);
@@ -515,7 +516,7 @@ fn a_change_of_members_that_etcd_refused_is_none() {
     disk.restart(Loss::Unsynced);
     let again = start(&disk).expect("ours by now");
     assert_eq!(state(&again.state), last);
-    assert_eq!(*again.state.cluster(), before);
+    assert_eq!(*again.state.cluster.read(), before);
 }
 
 #[test]
@@ -537,7 +538,7 @@ fn a_log_with_more_learners_than_etcds_default_is_taken_over_where_as_many_are_a
     learners(&disk);
     let two = Config { max_learners: 2, ..config() };
     let booted = start_as(&disk, two).expect("a member");
-    let cluster = booted.state.cluster().clone();
+    let cluster = booted.state.cluster.read().clone();
     assert_eq!(cluster.members.keys().collect::<Vec<_>>(), [&0xabc, &0xdef, &OWN]);
     assert!(!cluster.members[&0xdef].is_learner);
 }
@@ -614,7 +615,7 @@ fn a_single_member_of_a_newer_cluster_is_taken_over_with_the_version_of_this_ser
         ("clusterVersion3.7.0", "clusterVersion3.8.0"),
     ]);
     let member = start(&disk).expect("a whole directory").state;
-    assert_eq!(member.cluster().version, "3.7.0");
+    assert_eq!(member.cluster.read().version, "3.7.0");
     assert_eq!(state(&member), etcds.state);
 }
 
@@ -653,7 +654,8 @@ fn what_a_lease_has_left_is_heeded_where_only_the_end_of_the_log_says_it() {
         push(entries, EntryKind::Normal, entry);
     });
     let member = start(&disk).expect("a whole directory").state;
-    let lease = member.lessor().time_to_live(7, member.now(), false).expect("it is there");
+    let lease =
+        member.leases.lessor().time_to_live(7, member.lifecycle.now(), false).expect("it is there");
     let remaining = lease.remaining.expect("this member leads");
     assert!((1..=6).contains(&remaining), "{remaining} of {}", lease.granted);
 }

@@ -45,7 +45,7 @@ fn crash_case(seed: u64) {
         with_member(booted, async |member, _| {
             settle(&member, &mut done).await;
             check(&member, &done, &case);
-            assert!(member.cluster().members.contains_key(&LEARNER), "{case}");
+            assert!(member.cluster.read().members.contains_key(&LEARNER), "{case}");
         });
         disk.restart(Loss::Process);
     }

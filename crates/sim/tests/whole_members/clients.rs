@@ -87,7 +87,7 @@ impl Running {
         let observer = world.observer.clone();
         let sent = world.checks().send_read();
         self.tasks.spawn_local(async move {
-            if member.wait_for_linearizable_read().await.is_ok() {
+            if member.reads.wait_for_linearizable_read().await.is_ok() {
                 let index = member.raft.log_position().applied;
                 let revision = member.reader.current_revision();
                 observer.checks.borrow_mut().read(member.member_id, sent, index, revision);

@@ -449,7 +449,7 @@ impl<'r> Cluster<'r> {
     pub(crate) fn check_watches(&mut self) {
         let leader = &self.leader().expect("the cluster works").member.state;
         let at = leader.member_id as usize - 1;
-        let members = leader.cluster().members.clone();
+        let members = leader.cluster.read().members.clone();
         for watch in &mut self.watches {
             if watch.server().is_some_and(|(id, _)| !members.contains_key(&id)) {
                 watch.disconnect();
@@ -504,11 +504,11 @@ impl<'r> Cluster<'r> {
 }
 
 pub(crate) fn has_left(up: &Running, id: u64) -> bool {
-    up.member.state.cluster().removed.contains(&id)
+    up.member.state.cluster.read().removed.contains(&id)
 }
 
 pub(crate) fn is_voter(up: &Running, id: u64) -> bool {
-    up.member.state.cluster().members.get(&id).is_some_and(|member| !member.is_learner)
+    up.member.state.cluster.read().members.get(&id).is_some_and(|member| !member.is_learner)
 }
 
 /// Makes the WAL disk or the database disk slow, hung or full.

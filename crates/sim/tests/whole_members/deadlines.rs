@@ -130,7 +130,7 @@ impl Bounds {
 /// Runs clients on a settled cluster, with a random fault.
 pub(crate) fn check(cluster: &mut Cluster<'_>, rng: &mut Rng) {
     cluster.world.checks().compares_states = false;
-    let members = cluster.leader().expect("the cluster works").member.state.members().len();
+    let members = cluster.leader().expect("the cluster works").member.state.cluster.members().len();
     if members == 1 && rng.chance(30) {
         full_volume::check(cluster, rng.chance(50), rng.next_u64());
     } else {
@@ -164,7 +164,7 @@ fn round(world: &World) -> Duration {
 pub(crate) fn serve(cluster: &mut Cluster<'_>, fault: Fault, rng: &mut Rng) {
     let leader = &cluster.leader().expect("the cluster works").member;
     let term = leader.node().term();
-    let members = leader.state.cluster().members.clone();
+    let members = leader.state.cluster.read().members.clone();
     let leader = leader.state.member_id;
     let all = members.into_keys().collect::<Vec<_>>();
     let follower = all.iter().copied().find(|id| *id != leader).unwrap_or(leader);
@@ -311,7 +311,7 @@ fn grant_leases(cluster: &mut Cluster<'_>, kept_ttl: Duration) {
         cluster.propose_as_root(InternalRaftRequest { lease_grant, ..Default::default() });
     }
     cluster.eventually("no lease is granted", |cluster| {
-        cluster.leader().is_some_and(|up| up.member.state.lessor().exists(EXPIRING.end - 1))
+        cluster.leader().is_some_and(|up| up.member.state.leases.lessor().exists(EXPIRING.end - 1))
     });
 }
 
@@ -339,14 +339,14 @@ async fn write_and_read(member: Arc<MemberState>, bounds: Bounds, seed: u64) -> 
         let value = rng.bytes(VALUE_BYTES).into();
         let put = pb::PutRequest { key, value, ..Default::default() }.encode_to_vec();
         let write = async {
-            let outcome = member.propose(NoCredentials, RequestKind::Put, &put).await?;
+            let outcome = member.proposals.submit(NoCredentials, RequestKind::Put, &put).await?;
             outcome.result.map(|_| outcome.revision)
         };
         if let Some(revision) = bounds.check("write", write).await? {
             bounds.observer.checks.borrow_mut().answered(0, revision);
         }
         let sent = bounds.observer.checks.borrow().send_read();
-        if bounds.check("read", member.wait_for_linearizable_read()).await?.is_some() {
+        if bounds.check("read", member.reads.wait_for_linearizable_read()).await?.is_some() {
             let index = member.raft.log_position().applied;
             let revision = member.reader.current_revision();
             bounds.observer.checks.borrow_mut().read(member.member_id, sent, index, revision);

@@ -56,8 +56,8 @@ async fn write_and_read(
     while Instant::now() < until {
         let began = Instant::now();
         let (written, read) = tokio::join!(
-            member.propose(NoCredentials, RequestKind::Put, &put),
-            member.wait_for_linearizable_read()
+            member.proposals.submit(NoCredentials, RequestKind::Put, &put),
+            member.reads.wait_for_linearizable_read()
         );
         let error = written.err().or(read.err());
         let took = began.elapsed();

@@ -262,7 +262,7 @@ fn a_lease_expires_only_after_its_leader_has_stopped_waiting_for_an_overdue_quor
         });
         assert!(cluster.world.now() > due, "the leader has stepped down before the lease was due");
         cluster.run_until(3 * limit, "the lease does not expire", |cluster| {
-            cluster.running().all(|up| !up.member.state.lessor().exists(7))
+            cluster.running().all(|up| !up.member.state.leases.lessor().exists(7))
         });
         assert_eq!(cluster.world.checks().outcome.expired, 1);
     });

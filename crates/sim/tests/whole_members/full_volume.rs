@@ -37,14 +37,14 @@ pub(crate) fn check(cluster: &mut Cluster<'_>, is_revoked: bool, seed: u64) {
         cluster.propose_as_root(InternalRaftRequest { lease_revoke, ..Default::default() });
     }
     cluster.run_until(2 * TTL, "a lease does not end on a full volume", |_| {
-        !member.lessor().exists(LEASE)
+        !member.leases.lessor().exists(LEASE)
     });
     let mut client = spawn(cluster.leader().expect("it is alone"), compact);
     cluster.run_until(10 * TTL, "a compaction hangs on a full volume", |_| has_ended(&mut client));
     cluster.run_until(TTL, "a full volume stays full", |cluster| {
-        let alarms = member.cluster().alarms.clone();
+        let alarms = member.cluster.read().alarms.clone();
         alarms.iter().for_each(|(member_id, alarm)| cluster.disarm(*member_id, *alarm));
-        alarms.is_empty() && member.check_quota(1).is_ok()
+        alarms.is_empty() && member.space.check_quota(1).is_ok()
     });
 }
 
@@ -53,7 +53,7 @@ async fn propose(
     kind: RequestKind,
     request: impl Message,
 ) -> Result<(), Error> {
-    member.propose(NoCredentials, kind, &request.encode_to_vec()).await?.result.map(drop)
+    member.proposals.submit(NoCredentials, kind, &request.encode_to_vec()).await?.result.map(drop)
 }
 
 /// Puts keys with one lease until a put is rejected.
@@ -71,15 +71,15 @@ async fn fill(member: Arc<MemberState>, seed: u64) -> Result<(), String> {
         let op = |_| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put())) };
         let txn =
             pb::TxnRequest { success: (0..KEYS_PER_TXN).map(op).collect(), ..Default::default() };
-        result = match member.check_quota(1) {
+        result = match member.space.check_quota(1) {
             Ok(()) => propose(&member, RequestKind::Txn, txn).await,
             refused => refused,
         };
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    member.wait_for_nospace_alarm().await;
+    member.alarms.wait_for_nospace_alarm().await;
     match result {
-        Err(Error::NoSpace) if !member.cluster().alarms.is_empty() => Ok(()),
+        Err(Error::NoSpace) if !member.cluster.read().alarms.is_empty() => Ok(()),
         other => Err(format!("a full volume raises no alarm: {other:?}")),
     }
 }
@@ -121,16 +121,16 @@ pub(crate) fn live(cluster: &mut Cluster<'_>, rng: &mut Rng) {
         let lease_revoke = Some(pb::LeaseRevokeRequest { id: lease });
         cluster.propose_as_root(InternalRaftRequest { lease_revoke, ..Default::default() });
         cluster.run_until(TTL, "a lease is not revoked", |cluster| {
-            cluster.leader().is_some_and(|up| !up.member.state.lessor().exists(lease))
+            cluster.leader().is_some_and(|up| !up.member.state.leases.lessor().exists(lease))
         });
         finish(cluster, "a compaction hangs", compact);
         cluster.run_until(2 * TTL, "a full volume stays full", |cluster| {
             let Some(leader) = cluster.leader().map(|up| &up.member) else { return false };
             let mut members = cluster.hosts.iter().flat_map(|host| &host.up).map(|up| &up.member);
-            let alarms = leader.state.cluster().alarms.clone();
+            let alarms = leader.state.cluster.read().alarms.clone();
             let is_free = alarms.is_empty()
                 && members.all(|one| {
-                    one.applied() == leader.applied() && one.state.check_quota(1).is_ok()
+                    one.applied() == leader.applied() && one.state.space.check_quota(1).is_ok()
                 });
             alarms.iter().for_each(|(member_id, alarm)| cluster.disarm(*member_id, *alarm));
             is_free
@@ -177,7 +177,7 @@ async fn fill_at_random(member: Arc<MemberState>, id: i64, seed: u64) -> Result<
         };
         let success =
             groups.by_ref().take((400_000 / value_bytes).clamp(1, 100)).map(put).collect();
-        result = match member.check_quota(1) {
+        result = match member.space.check_quota(1) {
             Ok(()) => {
                 propose(&member, RequestKind::Txn, pb::TxnRequest { success, ..Default::default() })
                     .await
@@ -195,10 +195,10 @@ async fn fill_at_random(member: Arc<MemberState>, id: i64, seed: u64) -> Result<
 /// Deletes the keys of group 2 in several batches. First checks that the member still has `keys` keys.
 async fn free(member: Arc<MemberState>, keys: usize) -> Result<(), String> {
     let failed = |error| format!("a request fails on a full volume: {error:?}");
-    member.wait_for_raft_thread().await.map_err(failed)?;
+    member.reads.wait_for_raft_thread().await.map_err(failed)?;
     assert_eq!(member.reader.key_count(), keys, "acknowledged keys are lost");
     for part in 1..=4 {
-        while member.admit_tombstones().is_err() {
+        while member.space.admit_tombstones().is_err() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let range_end = if part < 4 { vec![2, part * 64] } else { vec![3] }.into();

@@ -299,7 +299,7 @@ impl Host {
         } else if may_be_duplicated(&message) {
             self.last_received.insert(message.r#type(), message.clone());
         }
-        peers::receive(member, message).expect("few messages wait");
+        peers::receive(&member.raft, &member.peers, message).expect("few messages wait");
     }
 
     /// Runs the member until all of its threads sleep. Returns its HTTP requests and responses.

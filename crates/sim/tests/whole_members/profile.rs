@@ -105,7 +105,7 @@ pub(crate) fn add_learner(cluster: &mut Cluster<'_>) {
     cluster.leader().expect("the cluster works").reconfigure(change, &cluster.world);
     cluster.start_new_host();
     cluster.eventually("a learner is not added", |cluster| {
-        cluster.running().all(|up| up.member.state.cluster().members.contains_key(&node_id))
+        cluster.running().all(|up| up.member.state.cluster.read().members.contains_key(&node_id))
     });
     cluster.calm();
 }

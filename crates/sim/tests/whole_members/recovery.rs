@@ -81,7 +81,7 @@ impl Cluster<'_> {
             let Some(member) = cluster.leader().map(|up| Arc::clone(&up.member.state)) else {
                 return false;
             };
-            let alarms = member.cluster().alarms.clone();
+            let alarms = member.cluster.read().alarms.clone();
             if cluster.world.step.is_multiple_of(20) {
                 if member.auth.is_enabled() {
                     let auth_disable = Some(pb::AuthDisableRequest {});
@@ -122,7 +122,7 @@ impl Cluster<'_> {
     /// Acknowledges a write, loses all members but a random one, and continues with that member alone.
     pub(crate) fn force_any(&mut self, rng: &mut Rng) {
         self.write();
-        let members = self.leader().expect("it has answered").member.state.members();
+        let members = self.leader().expect("it has answered").member.state.cluster.members();
         if members.len() > 1 {
             // The manual warns that the last entries can be lost, including those for an expired lease. A member stores
             // its commit index when it is idle.
@@ -150,7 +150,7 @@ impl Cluster<'_> {
         self.hosts[at].start(&mut self.world);
         let forced = &self.hosts[at].up.as_ref().expect("it starts").member.state;
         assert!(
-            forced.is_leader() && forced.members().len() == 1,
+            forced.raft.is_leader() && forced.cluster.members().len() == 1,
             "the forced member is not alone"
         );
         let revision = forced.reader.current_revision();
@@ -172,7 +172,8 @@ impl Cluster<'_> {
     /// Checks that a read finishes at a member that lags behind the last write, although no further entry follows.
     pub(crate) fn check_last_reads(&mut self) {
         let leader = &self.leader().expect("the cluster works").member.state;
-        let last = leader.members().into_iter().rfind(|member| member.id != leader.member_id);
+        let last =
+            leader.cluster.members().into_iter().rfind(|member| member.id != leader.member_id);
         let Some(at) = last.map(|member| member.id as usize - 1) else { return };
         self.hosts[at].delays.log = self.world.round_trip() + self.world.config.heartbeat_interval;
         self.write();
@@ -221,7 +222,7 @@ impl Cluster<'_> {
         leader.node().committed_in_term()
             && leader.node().last_index() == index
             && index >= checks.acknowledged
-            && leader.state.cluster().members.keys().all(has_all)
+            && leader.state.cluster.read().members.keys().all(has_all)
             && checks.overdue(repaired).is_empty()
     }
 }

@@ -192,7 +192,7 @@ fn a_member_elected_during_an_unbatched_renewal_renews_in_batches() {
             cluster.propose_as_root(pb::InternalRaftRequest { lease_grant, ..Default::default() });
         }
         cluster.eventually("no lease is granted", |cluster| {
-            cluster.running().all(|up| up.member.state.lessor().exists(LEASES))
+            cluster.running().all(|up| up.member.state.leases.lessor().exists(LEASES))
         });
         cluster.world.renews_singly = true;
         cluster.act(&Action { step: 0, kind: Kind::KillLeader, seed: 0 });

@@ -23,7 +23,7 @@ pub(crate) fn sum(member: &Member) -> Result<Checksum, Failed> {
     let empty_store = (!now.has_live_keys).then_some(hash);
     let hash = if now.has_live_keys { hash } else { 0 };
     let mut sum = Sum::new(&[u64::from(hash), revision as u64, compact_revision as u64]);
-    let lessor = state.lessor();
+    let lessor = state.leases.lessor();
     let mut leases = lessor.leases();
     leases.sort_unstable();
     for id in leases {
@@ -31,6 +31,6 @@ pub(crate) fn sum(member: &Member) -> Result<Checksum, Failed> {
         sum.number(id as u64).number(lease.granted as u64).text(&lease.keys);
     }
     sum.number(state.auth.revision()).number(u64::from(state.auth.is_enabled()));
-    sum.text(&*state.cluster()).text(&member.node().conf_state());
+    sum.text(&*state.cluster.read()).text(&member.node().conf_state());
     Ok(Checksum { state: sum.value(), empty_store })
 }

@@ -98,7 +98,7 @@ impl Call {
         if !matches!(self.method, Method::Watch | Method::LeaseKeepAlive)
             && member.auth.is_enabled()
         {
-            let name = || member.caller(credentials).ok().map(|user| user.username);
+            let name = || member.authorizer.caller(credentials).ok().map(|user| user.username);
             let user = || name().filter(|name| !name.is_empty());
             self.origin.caller = self.connection.origins.caller(credentials, user);
         }
@@ -198,7 +198,7 @@ impl Call {
     /// the rejected client can see the alarm.
     async fn refuse_after_alarm(&self, status: Status) -> Result<Framed, Status> {
         if status.message() == Error::NoSpace.status().1 {
-            self.frontend.latest().member.wait_for_nospace_alarm().await;
+            self.frontend.latest().member.alarms.wait_for_nospace_alarm().await;
         }
         Err(status)
     }

@@ -116,7 +116,7 @@ impl SlowRequest<'_> {
         let response = match self.result {
             Ok(response) => {
                 // As in etcd, the logged size counts the header's revision, but not the other header fields.
-                let filled = self.member.header(0).encoded_len();
+                let filled = self.member.raft.header(0).encoded_len();
                 let size = (response.len() - PREFIX_LEN).saturating_sub(filled);
                 format!("{}size:{size}", self.format_range_counts())
             }

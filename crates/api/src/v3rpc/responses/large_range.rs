@@ -51,7 +51,7 @@ pub(crate) async fn stream_in_chunks(
     revision: i64,
 ) -> Result<Framed, Status> {
     let head = RawRangeResponse {
-        header: Some(api.member.header(revision)),
+        header: Some(api.member.raft.header(revision)),
         ..RawRangeResponse::default()
     };
     let tail = range.head();
@@ -232,7 +232,7 @@ impl WindowedRange {
     fn unpin_if_expired(&mut self) {
         if self.began.elapsed() >= PIN_TIMEOUT {
             self.range_mut().unpin();
-        } else if self.api.member.may_compact_under_readers() {
+        } else if self.api.member.space.may_compact_under_readers() {
             self.range_mut().release_compaction();
         }
     }

@@ -48,15 +48,17 @@ impl AuthService {
         kind: RequestKind,
         body: &[u8],
     ) -> Result<(Header, AuthResponse), Status> {
-        if self.member.auth.is_enabled() && self.member.may_lose_authentication(credentials) {
+        if self.member.auth.is_enabled()
+            && self.member.authorizer.may_lose_authentication(credentials)
+        {
             // The apply step checks only the user name, so catch up first: a password change that this member has not
             // applied yet may have invalidated the token.
-            self.member.catch_up_for_proposal().await?;
+            self.member.authorizer.catch_up_for_proposal().await?;
         }
-        let outcome = self.writes.propose(self.origin, credentials, kind, body, 0).await?;
+        let outcome = self.writes.execute(self.origin, credentials, kind, body, 0).await?;
         match outcome.result? {
             ApplyResponse::Auth(response) => {
-                Ok((Some(self.member.header(outcome.revision)), *response))
+                Ok((Some(self.member.raft.header(outcome.revision)), *response))
             }
             _ => Err(mismatch()),
         }
@@ -87,8 +89,8 @@ impl AuthService {
     async fn hash_password(&self, password: String) -> Result<String, Error> {
         Passwords::check_length(&password)?;
         if self.member.auth.is_enabled() {
-            self.member.wait_for_linearizable_read().await?;
-            self.member.authorize(&self.credentials, Action::Admin)?;
+            self.member.reads.wait_for_linearizable_read().await?;
+            self.member.authorizer.authorize(&self.credentials, Action::Admin)?;
         }
         self.member.auth.passwords.hash_for_request(password).await
     }
@@ -103,9 +105,9 @@ impl Auth for AuthService {
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Reply<pb::AuthRoleGrantPermissionResponse> {
-        self.member.catch_up_for_proposal().await?;
+        self.member.authorizer.catch_up_for_proposal().await?;
         if self.member.auth.users().grant_leaves_conflicting_permission(request.get_ref()) {
-            self.member.authorize(&self.credentials, Action::Admin)?;
+            self.member.authorizer.authorize(&self.credentials, Action::Admin)?;
             return Err(Status::failed_precondition(
                 "etched: the role would keep its older permission for this range; revoke that permission first, or \
                  grant readwrite",
@@ -113,9 +115,9 @@ impl Auth for AuthService {
         }
         let field = RequestKind::AuthRoleGrantPermission;
         let outcome =
-            self.writes.propose(self.origin, &self.credentials, field, &self.body, 0).await?;
+            self.writes.execute(self.origin, &self.credentials, field, &self.body, 0).await?;
         outcome.result?;
-        let header = Some(self.member.header(outcome.revision));
+        let header = Some(self.member.raft.header(outcome.revision));
         Ok(pb::AuthRoleGrantPermissionResponse { header }.into())
     }
 
@@ -145,7 +147,7 @@ impl Auth for AuthService {
         request: Request<pb::AuthenticateRequest>,
     ) -> Reply<pb::AuthenticateResponse> {
         let request = request.into_inner();
-        self.member.wait_for_linearizable_read().await?;
+        self.member.reads.wait_for_linearizable_read().await?;
         loop {
             let checked = match self.check_password(&request).await {
                 Ok(revision) => revision,

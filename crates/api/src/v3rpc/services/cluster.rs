@@ -28,13 +28,13 @@ impl Cluster for ClusterService {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Reply<pb::MemberListResponse> {
-        self.member.authorize(&self.credentials, Action::Authenticated)?;
+        self.member.authorizer.authorize(&self.credentials, Action::Authenticated)?;
         if request.get_ref().linearizable {
-            self.member.wait_for_linearizable_read().await?;
-            self.member.authorize(&self.credentials, Action::Authenticated)?;
+            self.member.reads.wait_for_linearizable_read().await?;
+            self.member.authorizer.authorize(&self.credentials, Action::Authenticated)?;
         }
-        let members = self.member.cluster().members.values().map(Member::to_proto).collect();
-        Ok(pb::MemberListResponse { header: Some(self.member.header(0)), members }.into())
+        let members = self.member.cluster.read().members.values().map(Member::to_proto).collect();
+        Ok(pb::MemberListResponse { header: Some(self.member.raft.header(0)), members }.into())
     }
 
     async fn member_add(
@@ -43,14 +43,15 @@ impl Cluster for ClusterService {
     ) -> Reply<pb::MemberAddResponse> {
         let request = request.into_inner();
         let urls = peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
-        self.member.authorize(&self.credentials, Action::Admin)?;
+        self.member.authorizer.authorize(&self.credentials, Action::Admin)?;
         // Check first, so that a missing quorum is reported immediately with its reason.
         member_changes::check_add(&self.member, request.is_learner)?;
-        self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
+        self.member.authorizer.authorize_linearizable(&self.credentials, Action::Admin).await?;
         let (member, members) = member_changes::add(&self.member, urls, request.is_learner).await?;
         let member = Some(member.to_proto());
         let members = protos(&members);
-        Ok(pb::MemberAddResponse { header: Some(self.member.header(0)), member, members }.into())
+        Ok(pb::MemberAddResponse { header: Some(self.member.raft.header(0)), member, members }
+            .into())
     }
 
     async fn member_remove(
@@ -58,12 +59,12 @@ impl Cluster for ClusterService {
         request: Request<pb::MemberRemoveRequest>,
     ) -> Reply<pb::MemberRemoveResponse> {
         let request = request.into_inner();
-        self.member.authorize(&self.credentials, Action::Admin)?;
+        self.member.authorizer.authorize(&self.credentials, Action::Admin)?;
         // Check first, so that a missing quorum is reported immediately with its reason.
         member_changes::check_remove(&self.member, request.id)?;
-        self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
+        self.member.authorizer.authorize_linearizable(&self.credentials, Action::Admin).await?;
         let members = protos(&member_changes::remove(&self.member, request.id).await?);
-        Ok(pb::MemberRemoveResponse { header: Some(self.member.header(0)), members }.into())
+        Ok(pb::MemberRemoveResponse { header: Some(self.member.raft.header(0)), members }.into())
     }
 
     async fn member_update(
@@ -71,12 +72,12 @@ impl Cluster for ClusterService {
         request: Request<pb::MemberUpdateRequest>,
     ) -> Reply<pb::MemberUpdateResponse> {
         let request = request.into_inner();
-        self.member.authorize_linearizable(&self.credentials, Action::Admin).await?;
+        self.member.authorizer.authorize_linearizable(&self.credentials, Action::Admin).await?;
         // etcd does not check the URLs here, and its other members crash on invalid ones.
         peer_urls(&request.peer_ur_ls).ok_or(Error::MemberBadUrls)?;
         let members = member_changes::update(&self.member, request.id, request.peer_ur_ls).await?;
         let members = protos(&members);
-        Ok(pb::MemberUpdateResponse { header: Some(self.member.header(0)), members }.into())
+        Ok(pb::MemberUpdateResponse { header: Some(self.member.raft.header(0)), members }.into())
     }
 
     async fn member_promote(
@@ -86,12 +87,12 @@ impl Cluster for ClusterService {
         let id = request.get_ref().id;
         let token = self.credentials.token();
         // Only the leader needs to catch up. A follower forwards the token, and the leader checks it again.
-        if self.member.is_leader() {
-            self.member.catch_up_for_proposal().await?;
+        if self.member.raft.is_leader() {
+            self.member.authorizer.catch_up_for_proposal().await?;
         }
-        self.member.authorize(&self.credentials, Action::Admin)?;
+        self.member.authorizer.authorize(&self.credentials, Action::Admin)?;
         let members = protos(&promote::for_client(&self.member, id, token).await?);
-        Ok(pb::MemberPromoteResponse { header: Some(self.member.header(0)), members }.into())
+        Ok(pb::MemberPromoteResponse { header: Some(self.member.raft.header(0)), members }.into())
     }
 }
 

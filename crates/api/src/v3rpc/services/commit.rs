@@ -7,7 +7,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use etched_apply::error::Error;
-use etched_member::state::member::MemberState;
+use etched_member::state::backlog::Backlog;
+use etched_member::state::config::Config;
+use etched_member::state::space::Space;
 
 /// Below this much free disk space, a commit may be blocked waiting for space. The value exceeds the size of all
 /// pending records plus the disk space that the database keeps in reserve.
@@ -18,9 +20,9 @@ const LOW_SPACE_BYTES: u64 = 256 << 20;
 /// # Errors
 /// Returns [`Error::Timeout`] if the commit is slow and the disk may be full, or [`Error::Stopped`] if the member has
 /// stopped.
-pub(crate) async fn commit(member: &MemberState) -> Result<(), Error> {
-    let may_be_full = || member.recent_available_bytes() < LOW_SPACE_BYTES;
-    timeout_if_disk_full(member.commit_now(), member.config.request_timeout(), may_be_full).await?
+pub(crate) async fn commit(config: &Config, backlog: &Backlog, space: &Space) -> Result<(), Error> {
+    let may_be_full = || space.recent_available_bytes() < LOW_SPACE_BYTES;
+    timeout_if_disk_full(backlog.commit_now(), config.request_timeout(), may_be_full).await?
 }
 
 async fn timeout_if_disk_full<T>(

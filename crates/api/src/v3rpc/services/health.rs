@@ -84,7 +84,7 @@ pub(crate) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Resp
         Err(status) => return call.finish(Err(status)),
     };
     let (sender, states) = mpsc::channel(1);
-    let Call { frontend, connection, encoding, deadline, guard: ending, .. } = call;
+    let Call { frontend, connection, encoding, deadline, guard, .. } = call;
     let watched = Arc::clone(&frontend);
     tokio::task::spawn_local(async move {
         tokio::select! {
@@ -93,7 +93,7 @@ pub(crate) async fn watch(call: Call, request: Request<GrpcRequestBody>) -> Resp
             () = send_status_changes(&sender, &watched, known) => {}
         }
     });
-    ending.stream(State { frontend, states }, encoding, deadline)
+    guard.stream(State { frontend, states }, encoding, deadline)
 }
 
 /// Sends each change of the state until the client leaves.

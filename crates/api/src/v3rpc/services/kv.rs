@@ -11,10 +11,12 @@ use etched_apply::response::Outcome;
 use etched_auth_store::Action;
 use etched_authentication::{Credentials, HasCredentials};
 use etched_member::spans;
+use etched_member::state::cluster::SharedCluster;
+use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_member::store::compaction;
 use etched_metrics::TimedRequest;
-use etched_mvcc::{RangeResult, check};
+use etched_mvcc::{RangeResult, Reader, check};
 use etched_proto::as_go::Malformed;
 use etched_proto::raw::{RawRangeResponse, RawTxnResponse};
 use etched_proto::{etcdserverpb as pb, txn};
@@ -54,15 +56,17 @@ pub(crate) async fn range(
     check::range(&request).map_err(status)?;
     spans::range(&request);
     if !request.serializable {
-        api.member.wait_for_linearizable_read().await?;
+        api.member.reads.wait_for_linearizable_read().await?;
     }
     let auth_revision = match api.member.auth.is_enabled() {
-        true => api.member.authorize(credentials.credentials(), Action::Range(&request))?,
+        true => {
+            api.member.authorizer.authorize(credentials.credentials(), Action::Range(&request))?
+        }
         false => 0,
     };
     api.member.metrics.mvcc_range.inc();
     let started = Instant::now();
-    let result = if is_small(&api.member, &request)
+    let result = if is_small(&api.member.reader, &request)
         && !api.slow_reads.are_recent(started)
         && let Some(small) = range_inline(&api, origin.caller, &request).transpose()
     {
@@ -72,7 +76,8 @@ pub(crate) async fn range(
         // Boxed to keep the future of a small read small.
         Box::pin(range_on_pool(Arc::clone(&api), origin, request)).await
     };
-    let result = api.member.check_auth_revision(auth_revision).map_err(Status::from).and(result);
+    let result =
+        api.member.authorizer.check_auth_revision(auth_revision).map_err(Status::from).and(result);
     let took = started.elapsed();
     let metrics = &api.member.metrics;
     metrics.range[usize::from(result.is_ok())].observe(took.as_secs_f64());
@@ -82,12 +87,12 @@ pub(crate) async fn range(
 
 /// Whether a range is small enough to be read on the network thread. At an old revision even a small range can be slow,
 /// but the reader detects that case itself and declines to read the range inline.
-fn is_small(member: &MemberState, request: &pb::RangeRequest) -> bool {
+fn is_small(reader: &Reader, request: &pb::RangeRequest) -> bool {
     let sorted = request.sort_order != 0 || request.sort_target != 0;
     request.range_end.is_empty()
         || request.count_only
         || (!sorted && request.limit > 0 && request.limit <= INLINE_KEYS_MAX)
-        || member.reader.count(&request.key, &request.range_end) <= INLINE_UNBOUNDED_KEYS_MAX
+        || reader.count(&request.key, &request.range_end) <= INLINE_UNBOUNDED_KEYS_MAX
 }
 
 /// Runs a slow range on the read pool. A large response is not read in full.
@@ -106,7 +111,7 @@ async fn read_range_on_pool(
         // read does not indicate whether small reads are slow.
         if matches!(response, RangeResult::Complete(_))
             && (request.range_end.is_empty()
-                || request.revision == 0 && is_small(&reading.member, &request))
+                || request.revision == 0 && is_small(&reading.member.reader, &request))
         {
             reading.slow_reads.record(started);
         }
@@ -125,7 +130,7 @@ async fn range_on_pool(
     let (request, response, revision) = read_range_on_pool(&api, origin.caller, request).await?;
     match response {
         RangeResult::Complete(mut response) => {
-            response.header = Some(api.member.header(revision));
+            response.header = Some(api.member.raft.header(revision));
             respond(&response)
         }
         RangeResult::Large(range) => stream_in_chunks(api, origin, range, revision).await,
@@ -144,7 +149,7 @@ pub(crate) async fn read_whole(
 ) -> Result<(RawRangeResponse, Reservation), Status> {
     match read_range_on_pool(api, caller, request).await? {
         (_, RangeResult::Complete(small), revision) => Ok((
-            RawRangeResponse { header: Some(api.member.header(revision)), ..small },
+            RawRangeResponse { header: Some(api.member.raft.header(revision)), ..small },
             Reservation::Whole(None),
         )),
         (request, large, _) => {
@@ -170,7 +175,10 @@ async fn read_large(
     let api = Arc::clone(api);
     on_read_pool_with_cost(caller, estimate.work, move || {
         let (response, revision) = api.member.reader.range(&request).map_err(read_error)?;
-        Ok((RawRangeResponse { header: Some(api.member.header(revision)), ..response }, reserved))
+        Ok((
+            RawRangeResponse { header: Some(api.member.raft.header(revision)), ..response },
+            reserved,
+        ))
     })
     .await
 }
@@ -191,7 +199,7 @@ fn range_inline(
 ) -> Result<Option<Framed>, Status> {
     let response = api.member.reader.range_if_small(request, inline_bytes_max(api, caller));
     let Some((mut response, revision)) = response.map_err(read_error)? else { return Ok(None) };
-    response.header = Some(api.member.header(revision));
+    response.header = Some(api.member.raft.header(revision));
     respond(&response).map(Some)
 }
 
@@ -204,7 +212,8 @@ pub(crate) fn put<W: HasCredentials>(
     credentials: W,
 ) -> impl Future<Output = Result<Framed, Status>> + use<W> {
     let checked = check::put(request).map_err(status);
-    let admitted = checked.and_then(|()| Ok(api.member.check_quota(quota::put_cost(request))?));
+    let admitted =
+        checked.and_then(|()| Ok(api.member.space.check_quota(quota::put_cost(request))?));
     let estimate = Estimator::quick(&api.member.reader).put(request);
     async move {
         admitted?;
@@ -220,10 +229,10 @@ pub(crate) async fn delete_range(
     credentials: impl HasCredentials,
 ) -> Result<Framed, Status> {
     check::delete_range(&request).map_err(status)?;
-    normalise(&api.member, &request, &mut body);
+    normalise(&api.member.config, &api.member.cluster, &request, &mut body);
     let estimate = Estimator::quick(&api.member.reader).delete(&request);
-    let _guard = match api.member.admit_deletion(&request)? {
-        true => Some(Box::pin(api.member.measure_deletions(vec![request])).await?),
+    let _guard = match api.member.space.admit_deletion(&request)? {
+        true => Some(Box::pin(api.member.space.measure_deletions(vec![request])).await?),
         false => None,
     };
     Write { origin, kind: RequestKind::DeleteRange, body, estimate }.run(api, credentials).await
@@ -232,9 +241,14 @@ pub(crate) async fn delete_range(
 /// Re-encodes a request as etcd would for its raft log. etcd 3.5 and 3.6 interpret other encodings differently: they
 /// treat a present but empty range end as the end of the key space. This matters even without etcd members in the
 /// cluster, because etcd may replay this log after a rollback.
-fn normalise(member: &MemberState, request: &impl prost::Message, body: &mut Bytes) {
-    let may_differ = request.encoded_len() != body.len() || member.allows_older_members();
-    if may_differ && body.len() <= member.config.max_request_bytes {
+fn normalise(
+    config: &Config,
+    cluster: &SharedCluster,
+    request: &impl prost::Message,
+    body: &mut Bytes,
+) {
+    let may_differ = request.encoded_len() != body.len() || cluster.allows_older_members();
+    if may_differ && body.len() <= config.max_request_bytes {
         *body = request.encode_to_vec().into();
     }
 }
@@ -267,7 +281,7 @@ pub(crate) fn txn<W: HasCredentials>(
                 return Box::pin(read_only_txn(api, origin, request, credentials)).await;
             }
             CheckedTxn::DeletesMany(keys, estimate) => {
-                (Some(Box::pin(api.member.measure_deletions(keys)).await?), estimate)
+                (Some(Box::pin(api.member.space.measure_deletions(keys)).await?), estimate)
             }
             CheckedTxn::Writes(estimate) => (None, estimate),
         };
@@ -290,11 +304,11 @@ fn check_txn(member: &MemberState, body: &mut Bytes) -> Result<CheckedTxn, Statu
     if check::is_read_only(&request) {
         return Ok(CheckedTxn::Reads(Box::new(request)));
     }
-    normalise(member, &request, body);
-    member.check_quota(quota::txn_cost(&request))?;
+    normalise(&member.config, &member.cluster, &request, body);
+    member.space.check_quota(quota::txn_cost(&request))?;
     let mut many = Vec::new();
     quota::visit_deletions(&request, &mut |deletion| {
-        if member.admit_deletion(deletion)? {
+        if member.space.admit_deletion(deletion)? {
             many.push(deletion.clone());
         }
         Ok::<_, Error>(())
@@ -315,9 +329,10 @@ async fn read_only_txn(
 ) -> Result<Framed, Status> {
     spans::read_only_txn(&request);
     if !check::is_serializable(&request) {
-        api.member.wait_for_linearizable_read().await?;
+        api.member.reads.wait_for_linearizable_read().await?;
     }
-    let auth_revision = api.member.authorize(credentials.credentials(), Action::Txn(&request))?;
+    let auth_revision =
+        api.member.authorizer.authorize(credentials.credentials(), Action::Txn(&request))?;
     let started = Instant::now();
     let result = if !api.slow_reads.are_recent(started)
         && let Some(small) = txn_inline(&api, origin.caller, &request, auth_revision).transpose()
@@ -346,8 +361,9 @@ fn txn_inline(
     let most = inline_bytes_max(api, caller).min(INLINE_TXN_BYTES_MAX);
     let response = api.member.reader.txn_if_small(request, most);
     let Some((response, revision)) = response.map_err(read_error)? else { return Ok(None) };
-    api.member.check_auth_revision(auth_revision)?;
-    respond(&RawTxnResponse { header: Some(api.member.header(revision)), ..response }).map(Some)
+    api.member.authorizer.check_auth_revision(auth_revision)?;
+    respond(&RawTxnResponse { header: Some(api.member.raft.header(revision)), ..response })
+        .map(Some)
 }
 
 /// Like [`txn_inline`], but for a transaction that may be slow or large.
@@ -378,8 +394,11 @@ async fn txn_on_pool(
         if estimate.work <= INLINE_TXN_BYTES_MAX {
             reading.slow_reads.record(started);
         }
-        reading.member.check_auth_revision(auth_revision)?;
-        Ok((RawTxnResponse { header: Some(reading.member.header(revision)), ..response }, reserved))
+        reading.member.authorizer.check_auth_revision(auth_revision)?;
+        Ok((
+            RawTxnResponse { header: Some(reading.member.raft.header(revision)), ..response },
+            reserved,
+        ))
     })
     .await?;
     whole_response::send(api, origin, reserved, response).await
@@ -395,7 +414,7 @@ pub(crate) async fn compact(
     let Outcome { result, revision } =
         compaction::propose(&api.member, &credentials, request).await?;
     result?;
-    respond(&pb::CompactionResponse { header: Some(api.member.header(revision)) })
+    respond(&pb::CompactionResponse { header: Some(api.member.raft.header(revision)) })
 }
 
 /// Converts a request validation error into a status.

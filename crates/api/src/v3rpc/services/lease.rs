@@ -8,9 +8,13 @@ use etched_apply::quota;
 use etched_apply::raft_request::RequestKind;
 use etched_apply::response::ApplyResponse;
 use etched_auth_store::{Action, Caller, LeaseKeys};
-use etched_authentication::Credentials;
+use etched_authentication::{Auth, Credentials};
+use etched_member::auth::callers::Authorizer;
 use etched_member::cluster::leader::{self, rights};
-use etched_member::state::member::MemberState;
+use etched_member::leases::table::Leases;
+use etched_member::lifecycle::Lifecycle;
+use etched_member::raft::interface::handle::RaftHandle;
+use etched_member::state::reads::Reads;
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
 use tonic::Status;
@@ -37,24 +41,24 @@ pub(crate) async fn grant(
     mut body: Bytes,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    api.member.check_quota(quota::LEASE_COST)?;
+    api.member.space.check_quota(quota::LEASE_COST)?;
     let api = frontend.authorize_proposal(api, &credentials, Action::Authenticated).await?;
     if request.id == etched_lease::NO_LEASE {
-        request.id = unused_id(&api.member);
+        request.id = unused_id(&api.member.leases, &api.member.raft);
         body = request.encode_to_vec().into();
     }
     let outcome =
-        api.writes.propose(origin, &credentials, RequestKind::LeaseGrant, &body, 0).await?;
+        api.writes.execute(origin, &credentials, RequestKind::LeaseGrant, &body, 0).await?;
     let ApplyResponse::LeaseGranted { id, ttl } = outcome.result? else { return Err(mismatch()) };
-    let header = Some(api.member.header(outcome.revision));
+    let header = Some(api.member.raft.header(outcome.revision));
     respond(&pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
 }
 
 /// Returns an unused lease ID. A generated ID may already be in use, because clients can choose their own IDs.
-fn unused_id(member: &MemberState) -> i64 {
+fn unused_id(leases: &Leases, raft: &RaftHandle) -> i64 {
     loop {
-        let id = member.raft.next_lease_id();
-        if !member.lessor().exists(id) {
+        let id = raft.next_lease_id();
+        if !leases.lessor().exists(id) {
             return id;
         }
     }
@@ -69,12 +73,12 @@ pub(crate) async fn revoke(
     credentials: Credentials,
 ) -> Result<Framed, Status> {
     let api = frontend.authorize_proposal(api, &credentials, Action::Authenticated).await?;
-    let _guard = api.member.admit_revocation(request.id).await?;
-    let work = api.member.lessor().key_count(request.id) * DELETE_COST;
+    let _guard = api.member.space.admit_revocation(request.id).await?;
+    let work = api.member.leases.lessor().key_count(request.id) * DELETE_COST;
     let outcome =
-        api.writes.propose(origin, &credentials, RequestKind::LeaseRevoke, &body, work).await?;
+        api.writes.execute(origin, &credentials, RequestKind::LeaseRevoke, &body, work).await?;
     outcome.result?;
-    respond(&pb::LeaseRevokeResponse { header: Some(api.member.header(outcome.revision)) })
+    respond(&pb::LeaseRevokeResponse { header: Some(api.member.raft.header(outcome.revision)) })
 }
 
 pub(crate) async fn time_to_live(
@@ -83,15 +87,23 @@ pub(crate) async fn time_to_live(
     request: pb::LeaseTimeToLiveRequest,
     credentials: Credentials,
 ) -> Result<Framed, Status> {
-    api.member.authorize(&credentials, Action::Authenticated)?;
+    api.member.authorizer.authorize(&credentials, Action::Authenticated)?;
     if request.keys {
-        api.member.authorize(&credentials, Action::ReadLease(request.id))?;
+        api.member.authorizer.authorize(&credentials, Action::ReadLease(request.id))?;
     }
     let pool = &api.memory.write_responses;
-    let bytes = keys_bytes(&api.member, &request);
+    let bytes = keys_bytes(&api.member.leases, &request);
     let reserved = Reservation::acquire(&api, origin.caller, pool, bytes).await;
-    let here = match api.member.is_leader() {
-        true => local_time_to_live(&api.member, &request).await,
+    let here = match api.member.raft.is_leader() {
+        true => {
+            local_time_to_live(
+                &api.member.reads,
+                &api.member.leases,
+                &api.member.lifecycle,
+                &request,
+            )
+            .await
+        }
         false => Err(Error::LeaderChanged),
     };
     let is_forwarded = matches!(here, Err(Error::LeaderChanged));
@@ -102,18 +114,19 @@ pub(crate) async fn time_to_live(
     let none = || pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
     let mut response = found.unwrap_or_else(none);
     // Since the first check, the lease may have gained keys and the caller may have lost permissions.
-    let check = || authorize_response(&api.member, &credentials, &response);
+    let check =
+        || authorize_response(&api.member.authorizer, &api.member.auth, &credentials, &response);
     let needs_rights =
-        !response.keys.is_empty() || api.member.may_lose_authentication(&credentials);
+        !response.keys.is_empty() || api.member.authorizer.may_lose_authentication(&credentials);
     if is_forwarded && needs_rights {
         // The leader did not check permissions, and this member may not yet have applied an entry that revokes a
         // permission.
-        let catch_up = api.member.wait_for_linearizable_read();
+        let catch_up = api.member.reads.wait_for_linearizable_read();
         Box::pin(rights::check_current(&api.member, &credentials, catch_up, check)).await?;
     } else {
         check()?;
     }
-    response.header = Some(api.member.header(api.member.reader.current_revision()));
+    response.header = Some(api.member.raft.header(api.member.reader.current_revision()));
     whole_response::send(api, origin, reserved, response).await
 }
 
@@ -132,34 +145,37 @@ impl LeaseKeys for ResponseKeys<'_> {
 
 /// Checks that the caller may see the keys in `response`.
 fn authorize_response(
-    member: &MemberState,
+    authorizer: &Authorizer,
+    auth: &Auth,
     credentials: &Credentials,
     response: &pb::LeaseTimeToLiveResponse,
 ) -> Result<(), Error> {
-    let caller = member.caller(credentials)?;
-    for asked in [Action::Authenticated, Action::ReadLease(response.id)] {
-        member.auth.authorize(&caller, asked, &ResponseKeys(&response.keys))?;
+    let caller = authorizer.caller(credentials)?;
+    for action in [Action::Authenticated, Action::ReadLease(response.id)] {
+        auth.authorize(&caller, action, &ResponseKeys(&response.keys))?;
     }
     Ok(())
 }
 
 /// Estimates the size of the keys in the response.
-fn keys_bytes(member: &MemberState, request: &pb::LeaseTimeToLiveRequest) -> usize {
+fn keys_bytes(leases: &Leases, request: &pb::LeaseTimeToLiveRequest) -> usize {
     if !request.keys {
         return 0;
     }
-    let lessor = member.lessor();
+    let lessor = leases.lessor();
     let mean = lessor.attached_bytes().checked_div(lessor.attached_count()).unwrap_or_default();
     lessor.key_count(request.id) * (mean + KEY_BYTES)
 }
 
 /// Looks up the lease in the local lessor, on the leader. Returns None if the lease does not exist.
 async fn local_time_to_live(
-    member: &MemberState,
+    reads: &Reads,
+    leases: &Leases,
+    lifecycle: &Lifecycle,
     request: &pb::LeaseTimeToLiveRequest,
 ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Error> {
-    member.wait_for_linearizable_read().await?;
-    let found = member.lessor().time_to_live(request.id, member.now(), request.keys);
+    reads.wait_for_linearizable_read().await?;
+    let found = leases.lessor().time_to_live(request.id, lifecycle.now(), request.keys);
     let Some(lease) = found else { return Ok(None) };
     Ok(Some(pb::LeaseTimeToLiveResponse {
         header: None,
@@ -178,21 +194,21 @@ pub(crate) async fn leases(
     credentials: Credentials,
 ) -> Result<Framed, Status> {
     let begin = || match api.member.auth.is_enabled() {
-        true => ListAuthorizer::begin(&api.member, &credentials),
+        true => ListAuthorizer::begin(&api.member.authorizer, &credentials),
         false => Ok(None),
     };
-    let catch_up = api.member.catch_up_if_quorum();
+    let catch_up = api.member.authorizer.catch_up_if_quorum();
     let check = rights::check_current(&api.member, &credentials, catch_up, begin).await?;
-    let count = api.member.lessor().lease_count();
+    let count = api.member.leases.lessor().lease_count();
     let reserved =
         Reservation::acquire(&api, origin.caller, &api.memory.reads, count * LISTED_BYTES).await;
-    let listing = api.member.lessor().listing();
-    let header = Some(api.member.header(api.member.reader.current_revision()));
+    let listing = api.member.leases.lessor().listing();
+    let header = Some(api.member.raft.header(api.member.reader.current_revision()));
     let is_short = check.is_none() && listing.count() <= INLINE_LEASES_MAX;
     let checking = Arc::clone(&api);
     let response = move || {
         let ids = listing.ids();
-        check.map_or(Ok(()), |check| check.authorize_all(&checking.member, &ids))?;
+        check.map_or(Ok(()), |check| check.authorize_all(&checking.member.authorizer, &ids))?;
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
         Ok(pb::LeaseLeasesResponse { header, leases })
     };
@@ -210,18 +226,19 @@ struct ListAuthorizer {
 
 impl ListAuthorizer {
     /// Starts the check. Returns `None` if the caller has admin rights, so that no keys need to be checked.
-    fn begin(member: &MemberState, credentials: &Credentials) -> Result<Option<Self>, Error> {
-        let revision = member.authorize_at_store_revision(credentials, Action::Authenticated)?;
-        if member.authorize(credentials, Action::Admin).is_ok() {
+    fn begin(authorizer: &Authorizer, credentials: &Credentials) -> Result<Option<Self>, Error> {
+        let revision =
+            authorizer.authorize_at_store_revision(credentials, Action::Authenticated)?;
+        if authorizer.authorize(credentials, Action::Admin).is_ok() {
             return Ok(None);
         }
-        Ok(Some(Self { caller: member.caller(credentials)?, revision }))
+        Ok(Some(Self { caller: authorizer.caller(credentials)?, revision }))
     }
 
-    fn authorize_all(&self, member: &MemberState, leases: &[i64]) -> Result<(), Error> {
+    fn authorize_all(&self, authorizer: &Authorizer, leases: &[i64]) -> Result<(), Error> {
         for lease in leases {
-            member.auth.authorize(&self.caller, Action::ReadLease(*lease), member)?;
+            authorizer.authorize_caller(&self.caller, Action::ReadLease(*lease))?;
         }
-        member.check_auth_revision(self.revision)
+        authorizer.check_auth_revision(self.revision)
     }
 }

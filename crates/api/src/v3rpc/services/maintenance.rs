@@ -17,6 +17,7 @@ use etched_member::repair::corruption::hash_with_permit;
 use etched_member::state::clock;
 use etched_member::state::member::MemberState;
 use etched_member::store::flush::defragment;
+use etched_metrics::Metrics;
 use etched_net::origin::CallContext;
 use etched_proto::etcdserverpb as pb;
 use http::HeaderMap;
@@ -45,14 +46,14 @@ pub(crate) async fn require_root(
     member: &MemberState,
     credentials: &Credentials,
 ) -> Result<(), Error> {
-    let check = || member.authorize(credentials, Action::Admin).map(drop);
-    rights::check_current(member, credentials, member.catch_up_if_quorum(), check).await
+    let check = || member.authorizer.authorize(credentials, Action::Admin).map(drop);
+    rights::check_current(member, credentials, member.authorizer.catch_up_if_quorum(), check).await
 }
 
 /// Adds a header to a `Status` response while a WAL write hangs. A single-member cluster still serves reads in that
 /// state, so the header is the only way for `etchedutl status` to detect the hang on a port that serves no metrics.
-pub(in crate::v3rpc) fn report_hanging_write(member: &MemberState, headers: &mut HeaderMap) {
-    let pending = member.metrics.log_times.write_pending(clock::now());
+pub(in crate::v3rpc) fn report_hanging_write(metrics: &Metrics, headers: &mut HeaderMap) {
+    let pending = metrics.log_times.write_pending(clock::now());
     if pending >= Duration::from_secs(1) {
         headers.insert("etched-wal-write-pending-ms", (pending.as_millis() as u64).into());
     }
@@ -66,22 +67,23 @@ impl Maintenance for MaintenanceService {
             AlarmAction::Get if request.action == AlarmAction::Get as i32 => Action::Authenticated,
             _ => Action::Admin,
         };
-        self.member.authorize_linearizable(&self.credentials, asked).await?;
+        self.member.authorizer.authorize_linearizable(&self.credentials, asked).await?;
         // Reject an unknown action here. etcd proposes it, and then crashes when applying it.
         AlarmAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
         let outcome =
-            self.member.propose(&self.credentials, RequestKind::Alarm, &self.body).await?;
+            self.member.proposals.submit(&self.credentials, RequestKind::Alarm, &self.body).await?;
         let ApplyResponse::Alarms(alarms) = outcome.result? else { return Err(mismatch()) };
-        Ok(pb::AlarmResponse { header: Some(self.member.header(outcome.revision)), alarms }.into())
+        Ok(pb::AlarmResponse { header: Some(self.member.raft.header(outcome.revision)), alarms }
+            .into())
     }
 
     async fn status(&self, _: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {
-        self.member.authorize(&self.credentials, Action::Authenticated)?;
+        self.member.authorizer.authorize(&self.credentials, Action::Authenticated)?;
         let sizes = self.member.store.recent_sizes();
         let status = self.member.raft.log_position();
-        let cluster = self.member.cluster().clone();
+        let cluster = self.member.cluster.read().clone();
         let mut errors = Vec::new();
-        if self.member.leader().is_none() {
+        if self.member.raft.leader().is_none() {
             errors.push(Error::NoLeader.status().1.to_owned());
         }
         for (member_id, kind) in &cluster.alarms {
@@ -89,17 +91,17 @@ impl Maintenance for MaintenanceService {
             errors.push(format!("memberID:{member_id} alarm:{kind}"));
         }
         Ok(Response::new(pb::StatusResponse {
-            header: Some(self.member.header(self.member.reader.current_revision())),
+            header: Some(self.member.raft.header(self.member.reader.current_revision())),
             version: etched_cluster::version::ETCD_VERSION.to_owned(),
             db_size: sizes.total_bytes as i64,
-            leader: self.member.leader().map_or(0, MemberId::get),
+            leader: self.member.raft.leader().map_or(0, MemberId::get),
             raft_index: status.commit,
             raft_term: status.term,
             raft_applied_index: status.applied,
             errors,
             db_size_in_use: sizes.in_use_bytes as i64,
             is_learner: self.member.raft.is_learner(),
-            storage_version: self.member.storage_version(),
+            storage_version: self.member.cluster.storage_version(),
             db_size_quota: self.member.config.quota_bytes.map_or(-1, |quota| quota as i64),
             downgrade_info: Some(pb::DowngradeInfo {
                 enabled: cluster.downgrade.is_some(),
@@ -120,7 +122,8 @@ impl Maintenance for MaintenanceService {
     async fn hash(&self, _: Request<pb::HashRequest>) -> Reply<pb::HashResponse> {
         require_root(&self.member, &self.credentials).await?;
         // Wait here rather than on a read pool thread, because the commit may take a long time.
-        super::commit::commit(&self.member).await?;
+        super::commit::commit(&self.member.config, &self.member.backlog, &self.member.space)
+            .await?;
         let member = Arc::clone(&self.member);
         let work = move || {
             let started = Instant::now();
@@ -128,7 +131,7 @@ impl Maintenance for MaintenanceService {
             let hash = etched_datadir::hash::whole_store(&member.store.view());
             let hash = hash.map_err(|error| Status::unknown(error.to_string()))?;
             member.metrics.hash.observe(started.elapsed().as_secs_f64());
-            Ok(pb::HashResponse { header: Some(member.header(revision)), hash }.into())
+            Ok(pb::HashResponse { header: Some(member.raft.header(revision)), hash }.into())
         };
         on_read_pool(self.origin.caller, work).await
     }
@@ -138,7 +141,7 @@ impl Maintenance for MaintenanceService {
         let hashed = hash_with_permit(&self.member, &self.hashes, request.get_ref().revision).await;
         let (hash, revision) = hashed.ok_or(Error::Stopped)?.map_err(read_error)?;
         Ok(Response::new(pb::HashKvResponse {
-            header: Some(self.member.header(revision)),
+            header: Some(self.member.raft.header(revision)),
             hash: hash.hash,
             compact_revision: hash.compact_revision,
             hash_revision: hash.revision,
@@ -151,10 +154,10 @@ impl Maintenance for MaintenanceService {
     ) -> Reply<pb::MoveLeaderResponse> {
         let request = request.into_inner();
         require_root(&self.member, &self.credentials).await?;
-        if !self.member.is_leader() {
+        if !self.member.raft.is_leader() {
             return Err(Error::NotLeader.into());
         }
-        let target = self.member.cluster().members.get(&request.target_id).cloned();
+        let target = self.member.cluster.read().members.get(&request.target_id).cloned();
         if target.is_none_or(|target| target.is_learner) {
             return Err(Error::BadLeaderTransferee.into());
         }
@@ -172,33 +175,38 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::DowngradeRequest>,
     ) -> Reply<pb::DowngradeResponse> {
         let request = request.into_inner();
-        let Self { member, credentials, .. } = self;
-        member.wait_for_linearizable_read().await?;
-        member.authorize(credentials, Action::Admin)?;
+        let MemberState { proposals, reads, authorizer, cluster, raft, reader, .. } = &*self.member;
+        let credentials = &self.credentials;
+        reads.wait_for_linearizable_read().await?;
+        authorizer.authorize(credentials, Action::Admin)?;
         let action = DowngradeAction::try_from(request.action).map_err(|_| Error::UnknownMethod)?;
         let version = match action {
             DowngradeAction::Validate => {
-                downgrade::validate(member, &request.version).await?.short()
+                downgrade::validate(reads, cluster, &request.version).await?.short()
             }
             DowngradeAction::Enable => {
-                if let Err(error) = downgrade::enable(member, credentials, &request.version).await {
+                if let Err(error) =
+                    downgrade::enable(proposals, reads, cluster, credentials, &request.version)
+                        .await
+                {
                     tracing::warn!(error = error.status().1, "reject downgrade request");
                     return Err(error.into());
                 }
-                downgrade::short_cluster_version(member)
+                downgrade::short_cluster_version(cluster)
             }
             DowngradeAction::Cancel => {
                 // As in etcd, it is no error to cancel a downgrade that does not exist.
-                if let Err(error) = downgrade::cancel(member, credentials).await {
+                if let Err(error) = downgrade::cancel(proposals, reads, cluster, credentials).await
+                {
                     tracing::warn!(error = error.status().1, "failed to cancel downgrade");
                     if error != Error::NoInflightDowngrade {
                         return Err(error.into());
                     }
                 }
-                downgrade::short_cluster_version(member)
+                downgrade::short_cluster_version(cluster)
             }
         };
-        let header = Some(member.header(member.reader.current_revision()));
+        let header = Some(raft.header(reader.current_revision()));
         Ok(pb::DowngradeResponse { header, version }.into())
     }
 }

@@ -49,9 +49,9 @@ pub(crate) async fn range_stream(
     };
     match call.with_deadline(admitted).await {
         Ok(messages) => {
-            let Call { frontend, encoding, deadline, guard: ending, .. } = call;
+            let Call { frontend, encoding, deadline, guard, .. } = call;
             let position = MessagePosition::default();
-            ending.stream(Messages { frontend, messages, position }, encoding, deadline)
+            guard.stream(Messages { frontend, messages, position }, encoding, deadline)
         }
         Err(status) => call.finish(Err(status)),
     }
@@ -66,9 +66,9 @@ async fn open(
 ) -> Result<Receiver, Status> {
     let member = &api.member;
     if !message.serializable {
-        member.wait_for_linearizable_read().await?;
+        member.reads.wait_for_linearizable_read().await?;
     }
-    let allowed = member.authorize(credentials, Action::Range(&message))?;
+    let allowed = member.authorizer.authorize(credentials, Action::Range(&message))?;
     member.metrics.mvcc_range.inc();
     let reading = Arc::clone(&api);
     let messages = if message.sort_target == 0 {
@@ -81,7 +81,7 @@ async fn open(
         stream_sorted(reading, origin, message).await?
     };
     // All chunks are read at the same revision, so one check of the auth revision covers them all.
-    member.check_auth_revision(allowed)?;
+    member.authorizer.check_auth_revision(allowed)?;
     Ok(messages)
 }
 
@@ -97,7 +97,7 @@ async fn send_chunks(
     let caller = origin.caller;
     // The header is fixed here, because a message that is read again must have identical bytes. `sent` counts the bytes
     // of that message that the client has already received.
-    let header = api.member.header(0);
+    let header = api.member.raft.header(0);
     let mut sent = 0;
     loop {
         to.ready().await?;

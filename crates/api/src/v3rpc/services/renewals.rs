@@ -17,9 +17,12 @@ use std::time::Duration;
 use etched_apply::error::Error;
 use etched_auth_store::Action;
 use etched_authentication::Credentials;
+use etched_member::auth::callers::Authorizer;
 use etched_member::leases::stream::{Renewals, Renewed};
-use etched_member::lifecycle::{Impairment, Phase};
+use etched_member::lifecycle::{Impairment, Lifecycle, Phase};
+use etched_member::raft::interface::handle::RaftHandle;
 use etched_member::spans;
+use etched_member::state::config::Config;
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
 use http::{Request, Response};
@@ -58,9 +61,9 @@ pub(crate) fn keep_alive(
     credentials: Credentials,
 ) -> Response<Body> {
     let reader = call.reader(request);
-    let Call { frontend, connection, origin, encoding, deadline, guard: ending, client, .. } = call;
+    let Call { frontend, connection, origin, encoding, deadline, guard, client, .. } = call;
     let logs_in = credentials.token().is_some() || connection.redirects.has_login();
-    let renewer = Renewer { client, awaits_no_leader: ending.requires_leader && logs_in };
+    let renewer = Renewer { client, awaits_no_leader: guard.requires_leader && logs_in };
     let (sender, responses) = ResponseStream::new(Arc::clone(&frontend), Method::LeaseKeepAlive);
     spans::spawn_local(async move {
         let work = async |responses: &mut response_stream::Sender| {
@@ -68,7 +71,7 @@ pub(crate) fn keep_alive(
         };
         response_stream::run(work, sender, std::future::pending()).await;
     });
-    ending.stream(responses, encoding, deadline)
+    guard.stream(responses, encoding, deadline)
 }
 
 /// Serves a keep-alive stream. The stream ends only after the responses to all earlier renewals.
@@ -87,7 +90,7 @@ async fn run(
     let mut ids = Vec::new();
     let mut renewed = Vec::new();
     let mut end = None;
-    let mut must_catch_up = api.member.may_have_auth();
+    let mut must_catch_up = api.member.authorizer.may_have_auth();
     let mut stop = pin!(async {
         stopped(Rc::clone(connection)).await;
         sleep(STOP_GRACE).await;
@@ -99,7 +102,7 @@ async fn run(
         frontend.draining.closed().await;
     });
     while end.is_none() || !renewals.is_empty() {
-        let most = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
+        let max_ids = if end.is_none() { renewals.capacity().min(BATCH_MAX) } else { 0 };
         let waits_since = renewals.waits_since().filter(|_| client == Client::Go);
         let mut moves_to = None;
         tokio::select! {
@@ -124,12 +127,14 @@ async fn run(
                 if renewals.is_empty() {
                     spans::renewed();
                 }
-                if send(&api.member, &mut renewed, responses).await.is_err() {
+                if send(&api.member.raft, &mut renewed, responses).await.is_err() {
                     return Ok(());
                 }
             }
-            Some(error) = give_up(&api.member, waits_since, awaits_no_leader) => return Err(error.into()),
-            ended = read(frontend, origin, &mut reader, &mut ids, most), if most > 0 => {
+            Some(error) = give_up(&api.member.config, &api.member.lifecycle, waits_since, awaits_no_leader) => {
+                return Err(error.into());
+            }
+            ended = read(frontend, origin, &mut reader, &mut ids, max_ids), if max_ids > 0 => {
                 spans::renew(&ids);
                 if std::mem::take(&mut must_catch_up) {
                     Box::pin(catch_up(&api.member, &ids)).await;
@@ -158,11 +163,12 @@ async fn run(
 /// A stream that `awaits_no_leader` is redirected only if the member keeps its leader, because "no leader" will then
 /// never come.
 async fn give_up(
-    member: &MemberState,
+    config: &Config,
+    lifecycle: &Lifecycle,
     waits_since: Option<Instant>,
     awaits_no_leader: bool,
 ) -> Option<Error> {
-    let election = member.config.election_timeout;
+    let election = config.election_timeout;
     let mut deadline = waits_since? + election / 2;
     if awaits_no_leader {
         // Even a member that avoids leadership has given up on a silent leader by then.
@@ -172,22 +178,22 @@ async fn give_up(
         true => phase.has(Impairment::CutOff),
         false => phase.lacks_quorum(),
     };
-    member.lifecycle.wait_for(must_leave).await;
+    lifecycle.wait_for(must_leave).await;
     sleep_until(deadline).await;
-    must_leave(member.lifecycle.phase()).then_some(Error::Redirect)
+    must_leave(lifecycle.phase()).then_some(Error::Redirect)
 }
 
-/// Waits for one request, then reads any further requests that have already arrived, up to `most` in total. Returns the
-/// stream's result if the stream has ended. Cancel safe: a dropped future has consumed no request.
+/// Waits for one request, then reads any further requests that have already arrived, up to `max_ids` in total. Returns
+/// the stream's result if the stream has ended. Cancel safe: a dropped future has consumed no request.
 async fn read(
     frontend: &Frontend,
     origin: CallContext,
     reader: &mut MessageReader,
     ids: &mut Vec<i64>,
-    most: usize,
+    max_ids: usize,
 ) -> Option<Result<(), Status>> {
     ids.clear();
-    while ids.len() < most {
+    while ids.len() < max_ids {
         // Bypass tokio's cooperative budget, so that only the batch size limits this loop. Smaller batches would need
         // more rounds.
         let polled = {
@@ -223,12 +229,12 @@ async fn read(
 
 /// Sends the responses in `renewed`, and empties it.
 async fn send(
-    member: &MemberState,
+    raft: &RaftHandle,
     renewed: &mut Vec<Renewed>,
     responses: &mut response_stream::Sender,
 ) -> Result<(), Disconnected> {
     for Renewed { id, ttl, revision } in renewed.drain(..) {
-        let header = Some(member.header(revision));
+        let header = Some(raft.header(revision));
         responses.push(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
     }
     responses.flush().await
@@ -239,13 +245,13 @@ async fn send(
 /// remaining TTL, and to half an election timeout.
 async fn catch_up(member: &MemberState, ids: &[i64]) {
     let seconds = ids.iter().filter_map(|id| {
-        let lease = member.lessor().time_to_live(*id, member.now(), false)?;
+        let lease = member.leases.lessor().time_to_live(*id, member.lifecycle.now(), false)?;
         Some(u64::try_from(lease.remaining.unwrap_or(lease.granted)).unwrap_or(0))
     });
     let shortest = seconds.min().map_or(Duration::MAX, Duration::from_secs);
     let max_wait = (shortest / 10).min(member.config.election_timeout / 2);
     // On timeout, permissions are checked against the local auth store as it is.
-    let _ = tokio::time::timeout(max_wait, member.wait_for_linearizable_read()).await;
+    let _ = tokio::time::timeout(max_wait, member.reads.wait_for_linearizable_read()).await;
 }
 
 /// Removes the first lease that the caller may not renew from `ids`, along with all later leases. Returns the reason
@@ -258,17 +264,17 @@ async fn remove_refused(
     if ids.is_empty() || !member.auth.is_enabled() {
         return None;
     }
-    let mut refused = first_refused(member, credentials, ids)?;
-    if member.is_leader() {
+    let mut refused = first_refused(&member.authorizer, credentials, ids)?;
+    if member.raft.is_leader() {
         // The permission may have been granted through another member, in an entry that this member has not applied
         // yet. A deposed leader refuses at once, like any follower, so that its client can log in and renew elsewhere.
         let caught_up = tokio::select! {
             biased;
-            caught_up = member.wait_for_linearizable_read() => caught_up,
-            () = member.raft.until_leader_is_not(member.leader()) => Ok(()),
+            caught_up = member.reads.wait_for_linearizable_read() => caught_up,
+            () = member.raft.until_leader_is_not(member.raft.leader()) => Ok(()),
         };
         refused = match caught_up {
-            Ok(()) => first_refused(member, credentials, ids)?,
+            Ok(()) => first_refused(&member.authorizer, credentials, ids)?,
             Err(error) => (refused.0, error),
         };
     }
@@ -279,15 +285,15 @@ async fn remove_refused(
 /// Returns the index of the first lease that the caller may not renew, and the reason. To renew a lease, the caller
 /// must be authenticated and must have write permission for all keys of the lease.
 fn first_refused(
-    member: &MemberState,
+    authorizer: &Authorizer,
     credentials: &Credentials,
     ids: &[i64],
 ) -> Option<(usize, Error)> {
-    let caller = match member.caller(credentials) {
+    let caller = match authorizer.caller(credentials) {
         Ok(caller) => caller,
         Err(error) => return Some((0, error)),
     };
-    let may = |asked| member.auth.authorize(&caller, asked, member);
+    let may = |action| authorizer.authorize_caller(&caller, action);
     let refused = |(at, id): (usize, &i64)| {
         let allowed = may(Action::Authenticated).and_then(|()| may(Action::WriteLease(*id)));
         allowed.err().map(|error| (at, error))

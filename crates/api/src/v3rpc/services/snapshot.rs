@@ -63,7 +63,7 @@ pub(crate) async fn snapshot(
         Ok(opened) => opened,
         Err(status) => return call.finish(Err(status)),
     };
-    let Call { frontend, encoding, deadline, guard: ending, .. } = call;
+    let Call { frontend, encoding, deadline, guard, .. } = call;
     let (to, chunks) = mpsc::channel(CHANNEL_CAPACITY);
     let writer = Arc::clone(&api);
     let is_alone = api.snapshots.available_permits() == SNAPSHOTS_MAX - 1;
@@ -77,15 +77,15 @@ pub(crate) async fn snapshot(
     };
     if let Err(error) = std::thread::Builder::new().name("snapshot".to_owned()).spawn(work) {
         let status = Status::unknown(error.to_string());
-        ending.finish(status.code());
+        guard.finish(status.code());
         return grpc::error(&status);
     }
     let (out, parts) = mpsc::channel(1);
     let member = Arc::clone(&api.member);
-    let free = api.member.recent_available_bytes();
-    let costs_space = move || member.recent_available_bytes() < free - free / 4;
+    let free = api.member.space.recent_available_bytes();
+    let costs_space = move || member.space.recent_available_bytes() < free - free / 4;
     tokio::task::spawn_local(forward_chunks(chunks, out, costs_space));
-    ending.stream(SnapshotStream { frontend, parts, ended: false }, encoding, deadline)
+    guard.stream(SnapshotStream { frontend, parts, ended: false }, encoding, deadline)
 }
 
 /// Opens a view of the database that contains all acknowledged writes.
@@ -96,7 +96,7 @@ async fn open(
     super::maintenance::require_root(&api.member, credentials).await?;
     let permit = Arc::clone(&api.snapshots).acquire_owned().await;
     let permit = permit.map_err(|_| Error::Stopped)?;
-    super::commit::commit(&api.member).await?;
+    super::commit::commit(&api.member.config, &api.member.backlog, &api.member.space).await?;
     let view = api.member.store.view();
     Ok((api, view, permit))
 }
@@ -109,7 +109,7 @@ fn send(
     to: &mpsc::Sender<Messages>,
 ) -> Result<(), Status> {
     let started = Instant::now();
-    let version = member.storage_version();
+    let version = member.cluster.storage_version();
     tracing::info!(storage_version = version, "sending database snapshot to client");
     let empty = || BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
     let mut chunk = empty();

@@ -51,8 +51,8 @@ impl Write {
             // Boxed to keep the future of a small write small.
             return Box::pin(self.run_with_values(api, credentials)).await;
         }
-        let outcome = self.propose(&api, credentials).await?;
-        let header = Some(api.member.header(outcome.revision));
+        let outcome = self.execute(&api, credentials).await?;
+        let header = Some(api.member.raft.header(outcome.revision));
         match outcome.result? {
             ApplyResponse::Put(response) => respond(&RawPutResponse { header, ..response }),
             ApplyResponse::DeleteRange(response) => {
@@ -63,24 +63,24 @@ impl Write {
         }
     }
 
-    fn propose(
+    fn execute(
         &self,
         api: &Api,
         credentials: impl HasCredentials,
     ) -> impl Future<Output = Result<Outcome, Error>> {
-        api.writes.propose(self.origin, credentials, self.kind, &self.body, self.estimate.work)
+        api.writes.execute(self.origin, credentials, self.kind, &self.body, self.estimate.work)
     }
 
     /// Whether this member must catch up before measuring the response. That is the case if the response could exceed
     /// the memory limit, and the member may not have applied the latest keys or permissions.
     fn must_catch_up(&self, api: &Api) -> bool {
-        let most =
+        let max_bytes =
             api.member.config.message_limit().saturating_mul(self.estimate.values_max.into());
         let may_lag = || {
             let position = api.member.raft.log_position();
-            !api.member.is_leader() || position.applied < position.commit
+            !api.member.raft.is_leader() || position.applied < position.commit
         };
-        exceeded_limit(api, most).is_some() && may_lag()
+        exceeded_limit(api, max_bytes).is_some() && may_lag()
     }
 
     /// Runs the write after prefetching its previous values and reserving memory for its response.
@@ -91,18 +91,22 @@ impl Write {
     ) -> Result<Framed, Status> {
         if api.member.reader.is_cold()
             && let Ok(request) = self.decode()
-            && api.member.authorize(credentials.credentials(), Action::Txn(&request)).is_ok()
+            && api
+                .member
+                .authorizer
+                .authorize(credentials.credentials(), Action::Txn(&request))
+                .is_ok()
         {
             Box::pin(prefetch::run(&api, &request)).await;
         }
         let (reserved, mut borrowed) = self.reserve(&api, credentials.credentials()).await?;
         let outcome = tokio::select! {
-            outcome = self.propose(&api, credentials) => outcome?,
+            outcome = self.execute(&api, credentials) => outcome?,
             never = release_when_due(&mut borrowed) => match never {},
         };
         let origin = self.origin;
         let reserved = borrowed.map_or(reserved, Reservation::Chunked);
-        let header = Some(api.member.header(outcome.revision));
+        let header = Some(api.member.raft.header(outcome.revision));
         let response = outcome.result?;
         let summary = match api.member.audit.as_ref() {
             Some(_) => summary(header, &response)?.summary(),
@@ -141,7 +145,8 @@ impl Write {
             return Ok((reserved, None));
         }
         let request = self.decode()?;
-        let is_allowed = || api.member.authorize(credentials, Action::Txn(&request)).is_ok();
+        let is_allowed =
+            || api.member.authorizer.authorize(credentials, Action::Txn(&request)).is_ok();
         if !is_allowed() {
             // The apply step will reject the request with etcd's error. Discard the estimate, so that an unauthorized
             // caller cannot learn anything about the keys from how the request is handled.

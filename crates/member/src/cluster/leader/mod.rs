@@ -23,6 +23,8 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::peers::links::client::{PeerRequest, PeerResponse};
+use crate::raft::interface::handle::RaftHandle;
+use crate::state::cluster::SharedCluster;
 use crate::state::member::MemberState;
 
 /// Path that renews a lease.
@@ -122,19 +124,20 @@ pub(crate) async fn forward_to_leader<T>(
 ) -> Result<T, Error> {
     let mut backoff = BACKOFF_MIN;
     loop {
-        let leader = timeout_at(deadline, leader_other_than(member, None)).await;
+        let leader =
+            timeout_at(deadline, leader_other_than(&member.cluster, &member.raft, None)).await;
         let leader = leader.map_err(|_| Error::NoLeader)?;
         if leader.peer_urls.is_empty() {
             return Err(Error::NoLeader);
         }
         let leader_id = MemberId::new(leader.id);
-        let client = member.client_for(leader.id);
+        let client = member.identity.client_for(leader.id);
         for url in &leader.peer_urls {
             let wait = deadline.saturating_duration_since(Instant::now());
             let response = tokio::select! {
                 biased;
                 // A frozen or unreachable leader would otherwise block the request until it times out.
-                _ = leader_other_than(member, leader_id), if peer_request.idempotent => break,
+                _ = leader_other_than(&member.cluster, &member.raft, leader_id), if peer_request.idempotent => break,
                 response = client.request(url, peer_request.clone(), wait) => response.ok(),
             };
             if let Some(LeaderResponse::Done(answer)) = response.map(&classify) {
@@ -146,20 +149,27 @@ pub(crate) async fn forward_to_leader<T>(
         }
         // A new leader rejects requests for a short time, until it has applied its first entry.
         member.raft.wait_for_leader(Instant::now() + backoff, |id| id != leader_id).await;
-        backoff =
-            if member.leader() == leader_id { BACKOFF_MAX.min(2 * backoff) } else { BACKOFF_MIN };
+        backoff = if member.raft.leader() == leader_id {
+            BACKOFF_MAX.min(2 * backoff)
+        } else {
+            BACKOFF_MIN
+        };
     }
 }
 
 /// Waits until there is a leader that is not `former`.
-async fn leader_other_than(member: &MemberState, former: Option<MemberId>) -> Member {
+async fn leader_other_than(
+    cluster: &SharedCluster,
+    raft: &RaftHandle,
+    former: Option<MemberId>,
+) -> Member {
     loop {
-        let changed = member.raft.leader_changed.notified();
-        let Some(id) = member.leader().filter(|id| Some(*id) != former) else {
+        let changed = raft.leader_changed.notified();
+        let Some(id) = raft.leader().filter(|id| Some(*id) != former) else {
             changed.await;
             continue;
         };
-        let known = member.cluster.read().members.get(&id.get()).cloned();
+        let known = cluster.read().members.get(&id.get()).cloned();
         match known {
             Some(leader) => return leader,
             // This member has not applied the entry that adds the leader yet.

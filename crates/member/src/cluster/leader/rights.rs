@@ -15,7 +15,7 @@ use etched_apply::error::Error;
 use etched_apply::raft_request::AuthRequest;
 use etched_apply::response::AuthResponse;
 use etched_apply::users::Users;
-use etched_authentication::Credentials;
+use etched_authentication::{Auth, Credentials};
 use etched_proto::{authpb, etcdserverpb as pb};
 use http::StatusCode;
 use prost::Message;
@@ -96,12 +96,12 @@ async fn check_when_confirmed<T>(
     credentials: &Credentials,
     check: &impl Fn() -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let user = || member.caller(credentials).unwrap_or_default().username;
+    let user = || member.authorizer.caller(credentials).unwrap_or_default().username;
     let mut asked = None;
     loop {
         sleep(ASK_AFTER).await;
         let version = AuthVersion::of(member.auth.users());
-        if member.is_leader() || asked.replace(version) == Some(version) {
+        if member.raft.is_leader() || asked.replace(version) == Some(version) {
             continue;
         }
         let name = user();
@@ -117,7 +117,7 @@ async fn check_when_confirmed<T>(
 
 /// Asks the leader whether its permissions for `user` match the local ones.
 async fn ask_leader(member: &MemberState, user: String) -> bool {
-    let Some(digest) = local_digest(member, user.clone()).await else { return false };
+    let Some(digest) = local_digest(&member.auth, user.clone()).await else { return false };
     let mut request = PeerRequest::post(PATH, RightsRequest { user, digest }.encode_to_vec());
     request.content_type = Some(PROTOBUF);
     request.idempotent = true;
@@ -133,14 +133,14 @@ async fn ask_leader(member: &MemberState, user: String) -> bool {
 
 /// Returns whether the local permissions of the user in `request` match the sender's digest. The caller must wait for a
 /// read index first.
-pub async fn are_equal(member: &MemberState, request: RightsRequest) -> bool {
-    local_digest(member, request.user).await == Some(request.digest)
+pub async fn are_equal(auth: &Auth, request: RightsRequest) -> bool {
+    local_digest(auth, request.user).await == Some(request.digest)
 }
 
 /// Hashes the permissions of `user`. Returns `None` if the auth store changed during the read. Runs on a blocking
 /// thread, because a user may have many permissions.
-async fn local_digest(member: &MemberState, user: String) -> Option<Vec<u8>> {
-    let users = Arc::clone(member.auth.users());
+async fn local_digest(auth: &Auth, user: String) -> Option<Vec<u8>> {
+    let users = Arc::clone(auth.users());
     let work = move || {
         let version = AuthVersion::of(&users);
         let encoded = rights_of(&users, user).encode_to_vec();

@@ -2,6 +2,7 @@
 
 pub(crate) mod renewal_queue;
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::leases::table::renewal_queue::RenewalQueue;
 
-pub(crate) struct Leases {
+pub struct Leases {
     pub(crate) lessor: Arc<Mutex<Lessor>>,
     pub(crate) renewals: Mutex<RenewalQueue>,
     /// For each network thread, the time up to which leases may expire, see [`crate::leases::pulse`].
@@ -32,5 +33,10 @@ impl Leases {
             resting_pulses: Mutex::default(),
             revoked: Notify::new(),
         }
+    }
+
+    /// The leases. The returned guard blocks apply until it is dropped.
+    pub fn lessor(&self) -> impl Deref<Target = Lessor> {
+        self.lessor.lock()
     }
 }

@@ -6,6 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use etched_apply::fatal::Fatal;
 use etched_cluster::member::MemberId;
+use etched_cluster::state::Cluster;
+use etched_proto::etcdserverpb::ResponseHeader;
 use etched_system::Budgets;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -29,6 +31,8 @@ pub struct LogPosition {
 }
 
 pub struct RaftHandle {
+    cluster_id: u64,
+    member_id: u64,
     pub(crate) inbox: Inbox<Event>,
     /// One for each network thread.
     pub(crate) mailboxes: Vec<Arc<Mailbox>>,
@@ -51,12 +55,16 @@ pub struct RaftHandle {
 
 impl RaftHandle {
     pub(crate) fn new(
+        cluster_id: u64,
+        member_id: u64,
         network_threads: usize,
         ids: IdGenerator,
         replayed: u64,
         budgets: Budgets,
     ) -> Self {
         Self {
+            cluster_id,
+            member_id,
             inbox: Inbox::new(),
             mailboxes: (0..network_threads).map(|_| Arc::default()).collect(),
             status: RaftStatus::default(),
@@ -83,8 +91,32 @@ impl RaftHandle {
     }
 
     /// The current leader, if this member knows one.
-    pub(crate) fn leader(&self) -> Option<MemberId> {
+    pub fn leader(&self) -> Option<MemberId> {
         MemberId::new(self.status.leader.load(Ordering::Acquire))
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.leader() == MemberId::new(self.member_id)
+    }
+
+    /// Whether this member knows a leader, and that leader is another member.
+    pub fn is_following(&self) -> bool {
+        self.leader().is_some_and(|leader| leader.get() != self.member_id)
+    }
+
+    /// The header of a response at `revision`.
+    pub fn header(&self, revision: i64) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.cluster_id,
+            member_id: self.member_id,
+            revision,
+            raft_term: self.status.term.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns whether a local client is waiting for an applied physical compaction to remove its records.
+    pub(crate) fn is_compaction_awaited(&self) -> bool {
+        self.status.removals_awaited.load(Ordering::Relaxed) > 0
     }
 
     /// Stops this member with an error.
@@ -140,6 +172,12 @@ impl RaftHandle {
 
     pub fn is_learner(&self) -> bool {
         self.status.is_learner.load(Ordering::Relaxed)
+    }
+
+    /// Updates [`Self::is_learner`] after a change of the members.
+    pub(crate) fn update_is_learner(&self, cluster: &Cluster) {
+        let is_learner = cluster.members.get(&self.member_id).is_some_and(|own| own.is_learner);
+        self.status.is_learner.store(is_learner, Ordering::Relaxed);
     }
 
     pub fn log_position(&self) -> LogPosition {

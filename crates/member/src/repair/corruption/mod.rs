@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use etched_datadir::error::StartError;
-use etched_mvcc::CurrentHash;
+use etched_metrics::Metrics;
+use etched_mvcc::{CurrentHash, Reader};
 use etched_proto::etcdserverpb::AlarmType;
 use tokio::sync::{oneshot, watch};
 
@@ -24,6 +25,7 @@ use crate::raft::interface::event::Event;
 use crate::state::clock;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
+use crate::store::database::Store;
 
 mod peer_hashes;
 mod verdict;
@@ -89,12 +91,14 @@ pub async fn initial_check(state: &MemberState) -> Result<(), StartError> {
     let timeout = state.config.request_timeout();
     tracing::info!("local-member-id" = own, ?timeout, "starting initial corruption check");
     let CurrentHash { hash: first, has_live_keys: comparable } =
-        hash_now(state).map_err(|missed| StartError::NoHash {
-            member: own.clone(),
-            reason: match missed {
-                CheckError::Temporary(reason) | CheckError::Unreadable(reason) => reason,
-                CheckError::Stopping => "the member is stopping".to_owned(),
-            },
+        hash_now(&state.store, &state.reader, &state.metrics).map_err(|missed| {
+            StartError::NoHash {
+                member: own.clone(),
+                reason: match missed {
+                    CheckError::Temporary(reason) | CheckError::Unreadable(reason) => reason,
+                    CheckError::Stopping => "the member is stopping".to_owned(),
+                },
+            }
         })?;
     let results = peer_hashes::fetch_all(state, first.revision).await;
     let hashes = LocalHashes { id: state.member_id, first, second: first, comparable };
@@ -114,7 +118,7 @@ pub async fn run_periodic_checks(member: Arc<MemberState>, mut stop: watch::Rece
     let own = format!("{:x}", member.member_id);
     tracing::info!("local-member-id" = own, ?interval, "enabled corruption checking");
     while crate::state::background::wait_unless_stopped(interval, &mut stop).await {
-        if !member.is_leader() {
+        if !member.raft.is_leader() {
             continue;
         }
         let checked = tokio::select! {
@@ -145,7 +149,9 @@ pub async fn run_dispute_checks(member: Arc<MemberState>, mut stop: watch::Recei
             // The second check covers members that had not yet applied the entry at the first check.
             for pause in [member.config.election_timeout, DISPUTE_RECHECK_DELAY] {
                 tokio::time::sleep(pause).await;
-                if member.members().len() == 1 || member.cluster().has_alarm(AlarmType::Corrupt) {
+                if member.cluster.members().len() == 1
+                    || member.cluster.read().has_alarm(AlarmType::Corrupt)
+                {
                     break;
                 }
                 tracing::info!(
@@ -182,7 +188,7 @@ pub async fn run_compact_hash_checks(member: Arc<MemberState>, mut stop: watch::
     )
     .await
     {
-        if !member.is_leader() {
+        if !member.raft.is_leader() {
             continue;
         }
         tokio::select! {
@@ -236,7 +242,7 @@ async fn check_compactions(member: &MemberState, progress: &mut CompactionProgre
             }
             Comparison::Corrupt(ids) => {
                 for id in ids {
-                    member.raise_alarm_for(id, AlarmType::Corrupt);
+                    member.alarms.raise_alarm_for(id, AlarmType::Corrupt);
                 }
             }
         }
@@ -259,7 +265,7 @@ async fn check(member: &Arc<MemberState>) -> Result<(), CheckError> {
     let second = hash_on_thread(member).await?.hash;
     let own = LocalHashes { id: member.member_id, first, second, comparable };
     if let Some(accused) = verdict::find_corrupt_member(&own, &results) {
-        member.raise_alarm_for(accused, AlarmType::Corrupt);
+        member.alarms.raise_alarm_for(accused, AlarmType::Corrupt);
     }
     let checked = results.iter().filter(|results| results.response.is_ok()).count();
     tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
@@ -273,7 +279,7 @@ async fn hash_on_thread(state: &Arc<MemberState>) -> Result<CurrentHash, CheckEr
     let work = move || {
         etched_system::lower_priority();
         // The receiver may be gone.
-        let _ = done.send(hash_now(&member));
+        let _ = done.send(hash_now(&member.store, &member.reader, &member.metrics));
     };
     let spawned = state.lifecycle.threads.spawn("corrupt-check", work);
     spawned.map_err(|error| CheckError::Temporary(error.to_string()))?;
@@ -281,11 +287,11 @@ async fn hash_on_thread(state: &Arc<MemberState>) -> Result<CurrentHash, CheckEr
 }
 
 /// Computes the hash on this thread, and records the duration.
-fn hash_now(member: &MemberState) -> Result<CurrentHash, CheckError> {
+fn hash_now(store: &Store, reader: &Reader, metrics: &Metrics) -> Result<CurrentHash, CheckError> {
     let started = Instant::now();
-    let hash = member.reader.hash_now(&|| !member.store.flush.is_stopping());
+    let hash = reader.hash_now(&|| !store.flush.is_stopping());
     let hash = hash.map_err(|error| CheckError::Unreadable(error.to_string()))?;
-    member.metrics.hash_rev.observe(started.elapsed().as_secs_f64());
+    metrics.hash_rev.observe(started.elapsed().as_secs_f64());
     hash.ok_or(CheckError::Stopping)
 }
 
@@ -307,7 +313,8 @@ mod tests {
         let key = key.to_owned().into();
         let value = value.to_vec().into();
         let put = pb::PutRequest { key, value, ..Default::default() };
-        let outcome = member.propose(NoCredentials, RequestKind::Put, &put.encode_to_vec()).await;
+        let outcome =
+            member.proposals.submit(NoCredentials, RequestKind::Put, &put.encode_to_vec()).await;
         outcome.and_then(|outcome| outcome.result).map(drop)
     }
 
@@ -332,13 +339,14 @@ mod tests {
         testing::with_member(booted, async |member, _| {
             put(&member, "k", b"v").await.expect("no alarm");
             check(&member).await.expect("a sound store");
-            let CurrentHash { hash, has_live_keys } = hash_now(&member).expect("a sound store");
+            let CurrentHash { hash, has_live_keys } =
+                hash_now(&member.store, &member.reader, &member.metrics).expect("a sound store");
             assert!(has_live_keys, "there is a key");
             put(&member, "k", b"v").await.expect("no alarm");
             let second = KvHash { hash: !hash.hash, ..hash };
             let own = LocalHashes { id: member.member_id, first: hash, second, comparable: true };
             let accused = verdict::find_corrupt_member(&own, &[]);
-            member.raise_alarm_for(accused.expect("a contradiction"), AlarmType::Corrupt);
+            member.alarms.raise_alarm_for(accused.expect("a contradiction"), AlarmType::Corrupt);
             // The alarm is in the log before this request.
             let refused = put(&member, "k", b"v").await;
             assert!(matches!(refused, Err(Error::Corrupt)), "{refused:?}");

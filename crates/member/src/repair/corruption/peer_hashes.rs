@@ -20,6 +20,7 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::lifecycle::Lifecycle;
 use crate::peers::links::client::{CLUSTER_ID, PeerClient, PeerRequest, PeerResponse};
 use crate::raft::interface::event::Event;
+use crate::state::config::Config;
 use crate::state::member::MemberState;
 
 /// Path that returns a hash.
@@ -123,11 +124,11 @@ pub(super) async fn fetch_all(member: &MemberState, revision: i64) -> Vec<PeerRe
             continue;
         }
         let client = match member.lifecycle.is_published() {
-            true => member.client_for(id),
+            true => member.identity.client_for(id),
             false => member.peers.client.for_unverified_recipient(
                 member.cluster_id,
                 id,
-                member.history_header(),
+                member.identity.history_header(),
             ),
         };
         let response = fetch_from_member(member, &client, &urls, revision).await;
@@ -144,7 +145,7 @@ async fn fetch_from_member(
 ) -> Result<PeerHash, PeerHashError> {
     let mut last = Err(PeerHashError::Failed(String::new()));
     for url in urls {
-        last = fetch(member, client, url, revision).await;
+        last = fetch(&member.config, member.cluster_id, client, url, revision).await;
         let Err(error) = &last else { break };
         tracing::warn!(
             "local-member-id" = %format!("{:x}", member.member_id),
@@ -158,7 +159,8 @@ async fn fetch_from_member(
 }
 
 async fn fetch(
-    member: &MemberState,
+    config: &Config,
+    cluster_id: u64,
     client: &PeerClient,
     url: &str,
     revision: i64,
@@ -167,9 +169,9 @@ async fn fetch(
     let mut peer_request = PeerRequest::get(HASH_KV);
     peer_request.body = Bytes::from(body);
     peer_request.content_type = Some("application/json");
-    let id = HeaderValue::from_str(&format!("{:x}", member.cluster_id)).expect("hex digits");
+    let id = HeaderValue::from_str(&format!("{cluster_id:x}")).expect("hex digits");
     peer_request.headers.insert(CLUSTER_ID, id);
-    match client.request(url, peer_request, member.config.request_timeout()).await {
+    match client.request(url, peer_request, config.request_timeout()).await {
         Ok(response) => parse_response(&response, revision),
         Err(etched_transport::Error::ClusterIdMismatch) => Err(PeerHashError::OtherCluster),
         Err(error) => Err(PeerHashError::Failed(error.to_string())),
@@ -287,7 +289,7 @@ mod tests {
     use crate::testing;
 
     async fn propose(member: &MemberState, kind: RequestKind, request: impl prost::Message) {
-        let outcome = member.propose(NoCredentials, kind, &request.encode_to_vec()).await;
+        let outcome = member.proposals.submit(NoCredentials, kind, &request.encode_to_vec()).await;
         outcome.expect("a working disk").result.expect("applied");
     }
 

@@ -18,6 +18,7 @@ use super::removals::Removals;
 use super::rolling::RollingHashes;
 use super::ticket::{self, JoinSecret};
 use crate::state::clock;
+use crate::state::config::Config;
 
 /// How long a peer counts as under repair after its last request. A peer sends no requests while it starts up on its
 /// new store.
@@ -32,8 +33,6 @@ pub struct RepairState {
     /// Distinguishes this run of the member from other runs.
     pub(crate) nonce: u64,
     pub(crate) secret: Option<JoinSecret>,
-    /// The member's start time, since the Unix epoch.
-    pub(crate) unix_start: Duration,
     /// The local history. [`LogHistory::served`] is left empty, because it is derived from the member list.
     pub(crate) history: Mutex<LogHistory>,
     pub(crate) forks: Forks,
@@ -68,7 +67,6 @@ impl RepairState {
         saved: PeersFile,
         past_repairs: Vec<PastRepair>,
         secret: Option<JoinSecret>,
-        unix_start: Duration,
     ) -> Self {
         let mut history = saved.history;
         history.served.clear();
@@ -77,7 +75,6 @@ impl RepairState {
             past_repairs,
             nonce: ticket::nonce(),
             secret,
-            unix_start,
             history: Mutex::new(history),
             removals: Mutex::new(saved.removals),
             promotes_itself: saved.promotes_itself.into(),
@@ -104,15 +101,18 @@ impl RepairState {
         self.waiting.lock().insert(member_id, (clock::now(), reason));
     }
 
-    /// Returns the peers that reported being in standby within `recent`, and have not connected since.
-    pub(crate) fn peers_waiting(
+    /// Returns the peers that recently reported being in standby and have not connected since, each with its reason.
+    pub fn peers_waiting(
         &self,
-        recent: Duration,
+        config: &Config,
         connected_since: impl Fn(u64) -> Option<Instant>,
     ) -> Vec<(u64, &'static str)> {
+        // A peer reports once per survey, which takes up to three election timeouts.
+        let recent = config.request_timeout() + config.election_timeout;
         let mut waiting = self.waiting.lock();
-        waiting.retain(|id, (said, _)| {
-            clock::since(*said) < recent && connected_since(*id).is_none_or(|since| since <= *said)
+        waiting.retain(|id, (reported, _)| {
+            clock::since(*reported) < recent
+                && connected_since(*id).is_none_or(|since| since <= *reported)
         });
         waiting.iter().map(|(id, (_, reason))| (*id, *reason)).collect()
     }

@@ -99,7 +99,7 @@ pub(crate) async fn run(member: Arc<MemberState>, mut stop: watch::Receiver<bool
     if !member.config.has(Gate::SelfRepair) {
         return;
     }
-    let has_joined = member.raft.replayed == 0 && member.history().origin.is_none();
+    let has_joined = member.raft.replayed == 0 && member.identity.history().origin.is_none();
     let comparison = Comparison {
         member,
         has_joined,
@@ -138,7 +138,7 @@ impl Comparison {
                     || self.seen_peers.borrow().contains(id)
                     || unsupported.contains_key(id)
             };
-            let is_due = to > from || !member.cluster().members.keys().all(is_known);
+            let is_due = to > from || !member.cluster.read().members.keys().all(is_known);
             let mut attempt = 1;
             // Retry the same range until the peers have applied it.
             while is_due && !self.compare_range((from, to), attempt, &mut unsupported).await {
@@ -146,7 +146,7 @@ impl Comparison {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
             from = to;
-            tokio::time::sleep_until(member.job_ticker().next_tick()).await;
+            tokio::time::sleep_until(member.lifecycle.job_ticker().next_tick()).await;
         }
     }
 
@@ -162,8 +162,8 @@ impl Comparison {
         let is_published = member.lifecycle.is_published();
         let own = member.repair.hashes.lock().get(from, to);
         let request = RollingRequest {
-            caller: member.as_caller(),
-            history: Some(member.history()),
+            caller: member.identity.as_caller(),
+            history: Some(member.identity.history()),
             from,
             to,
         };
@@ -228,8 +228,8 @@ impl Comparison {
         .await;
         // If the store has no keys, healthy members can have different hashes.
         let Ok(CurrentHash { hash: own, has_live_keys: true }) = own else { return true };
-        let caller = state.as_caller();
-        let history = Some(state.history());
+        let caller = state.identity.as_caller();
+        let history = Some(state.identity.history());
         let request = StoreHashRequest { caller, history, revision: own.revision };
         let mut votes = vec![self.vote(state.member_id, None, own.hash)];
         for (id, response) in self
@@ -263,7 +263,7 @@ impl Comparison {
     /// finished.
     fn conclude(&self, all: &[Vec<HashVote>], attempt: u32, what: &str) -> bool {
         let state = &self.member;
-        let voters = state.members().into_iter().filter(|member| !member.is_learner);
+        let voters = state.cluster.members().into_iter().filter(|member| !member.is_learner);
         let voters = voters.map(|member| member.id).collect();
         let verdict =
             all.iter().map(|votes| tally(votes, &voters)).max().unwrap_or(HashVoteOutcome::Agreed);
@@ -283,7 +283,7 @@ impl Comparison {
             })),
             HashVoteOutcome::Split if attempt >= ATTEMPTS => {
                 tracing::error!("peer-ids" = ?differing, "members have different data {what}, and no quorum agrees");
-                state.raise_alarm_for(0, AlarmType::Corrupt);
+                state.alarms.raise_alarm_for(0, AlarmType::Corrupt);
             }
             HashVoteOutcome::Split | HashVoteOutcome::Unknown => return attempt >= ATTEMPTS,
             HashVoteOutcome::Agreed => {}
@@ -299,13 +299,13 @@ impl Comparison {
         request: &impl Serialize,
     ) -> Vec<(u64, Result<Hashed<T>, CallError>)> {
         let state = &self.member;
-        let mut members = self.member.members();
+        let mut members = self.member.cluster.members();
         members.retain(|member| member.id != state.member_id && is_asked(member.id));
         let asking = members.iter().map(|member| async {
             (
                 member.id,
                 protocol::call(
-                    &state.client_for(member.id),
+                    &state.identity.client_for(member.id),
                     &member.peer_urls,
                     path,
                     request,

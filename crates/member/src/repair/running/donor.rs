@@ -16,6 +16,7 @@ use super::sender;
 use crate::peers::send_snapshot;
 use crate::repair::evidence::protocol::{self, StoreRequest};
 use crate::repair::evidence::refusal::Refusal;
+use crate::state::cluster::SharedCluster;
 use crate::state::member::MemberState;
 
 /// Maximum number of chunks queued for the connection.
@@ -52,10 +53,10 @@ pub(super) async fn send(
     if request.ticket.is_none() {
         // A request without a ticket comes from the previous etched release. That release has no log history, and needs
         // a store that is not behind its WAL.
-        state.wait_for_linearizable_read().await.map_err(Refusal::NoQuorum)?;
+        state.reads.wait_for_linearizable_read().await.map_err(Refusal::NoQuorum)?;
     }
-    check_no_corrupt_alarm(state)?;
-    state.commit_now().await?;
+    check_no_corrupt_alarm(&state.cluster, state.member_id)?;
+    state.backlog.commit_now().await?;
     let view = state.store.view();
     let mark = send_snapshot::mark(&view);
     tracing::warn!("remote-peer-id" = %format!("{id:x}"), index = mark.index, "sending the store to a member that repairs itself");
@@ -88,7 +89,7 @@ async fn check_sender(
     from: Option<SocketAddr>,
 ) -> Result<(), Refusal> {
     let id = request.caller.member_id;
-    let urls = state.cluster().members.get(&id).map(|member| member.peer_urls.clone());
+    let urls = state.cluster.read().members.get(&id).map(|member| member.peer_urls.clone());
     let urls = urls.filter(|_| id != state.member_id).ok_or(Refusal::NoMember(id))?;
     if sender::check_ticket(state, &urls, request.ticket).await?.damage.is_none() {
         return Err(Refusal::OtherProcess(urls.join(",")));
@@ -101,7 +102,10 @@ async fn check_sender(
 
 /// Fails while a CORRUPT alarm is active for this member or the whole cluster. Copying the store would give suspect
 /// data a second vote in hash comparisons.
-pub(super) fn check_no_corrupt_alarm(member: &MemberState) -> Result<(), Refusal> {
-    let is_accused = |id| member.cluster().alarms.contains(&(id, AlarmType::Corrupt as i32));
-    if is_accused(0) || is_accused(member.member_id) { Err(Refusal::Corrupt) } else { Ok(()) }
+pub(super) fn check_no_corrupt_alarm(
+    cluster: &SharedCluster,
+    member_id: u64,
+) -> Result<(), Refusal> {
+    let is_accused = |id| cluster.read().alarms.contains(&(id, AlarmType::Corrupt as i32));
+    if is_accused(0) || is_accused(member_id) { Err(Refusal::Corrupt) } else { Ok(()) }
 }

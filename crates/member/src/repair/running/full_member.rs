@@ -39,10 +39,13 @@ pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
             let free_now = files.free_bytes();
             free_bytes = free_bytes.min(free_now);
             let usable_bytes = free_now.saturating_add(member.store.measured_sizes().total_bytes);
-            let members = member.members();
-            let others = monitor::remote_peer_urls(member);
-            let survey = monitor::survey_peers(member, &others).await;
-            let found = FullDisk { own: member.as_caller(), members, free_bytes, usable_bytes };
+            let members = member.cluster.members();
+            let others = monitor::remote_peer_urls(&member.cluster, member.member_id);
+            let survey =
+                monitor::survey_peers(&member.config, &member.peers, member.cluster_id, &others)
+                    .await;
+            let found =
+                FullDisk { own: member.identity.as_caller(), members, free_bytes, usable_bytes };
             let is_spared = survey.can_spare(&found);
             if !is_spared && disk.defers_alarm.load(Ordering::Acquire) {
                 // Write the marker now, because the member may restart before it has applied its alarm.
@@ -56,9 +59,9 @@ pub(crate) async fn run<D: Disk>(member: &MemberState, files: &RepairFiles<D>) {
             }
             disk.defers_alarm.store(is_spared, Ordering::Release);
             if !is_spared {
-                member.raise_alarm(AlarmType::Nospace);
+                member.alarms.raise_alarm(AlarmType::Nospace);
             } else if disk.lacks_space()
-                && (has_waited || member.is_leader())
+                && (has_waited || member.raft.is_leader())
                 && disarm_own_alarm(member, &survey).await
             {
                 return member.stop_for(DataFault::FullDisk(found));
@@ -80,8 +83,8 @@ async fn disarm_own_alarm(member: &MemberState, survey: &Survey) -> bool {
     let member_id = member.member_id;
     let alarm = AlarmType::Nospace as i32;
     let request = AlarmRequest { action: AlarmAction::Deactivate as i32, member_id, alarm };
-    let outcome = member.propose_as_server(RequestKind::Alarm, &request.encode_to_vec());
+    let outcome = member.proposals.submit_as_server(RequestKind::Alarm, &request.encode_to_vec());
     let _ = tokio::time::timeout(member.config.election_timeout, outcome).await;
-    member.leader().is_some()
+    member.raft.leader().is_some()
         && !survey.views().any(|view| view.alarms.contains(&(member_id, alarm)))
 }

@@ -37,8 +37,8 @@ pub(super) async fn admit(state: &MemberState, request: JoinRequest) -> Result<J
     check_sender(state, &request, &urls).await?;
     let _permit = state.repair.join_permit.try_acquire().map_err(|_| Refusal::Busy)?;
     monitor::learn_from_peers(state).await.map_err(Refusal::NoQuorum)?;
-    donor::check_no_corrupt_alarm(state)?;
-    let members = state.members();
+    donor::check_no_corrupt_alarm(&state.cluster, state.member_id)?;
+    let members = state.cluster.members();
     let old = survey::find_by_urls(&members, &urls);
     let former = request.former.map(|of| of.member_id);
     let joined = |member_id, members| Joined { cluster_id: state.cluster_id, member_id, members };
@@ -46,7 +46,8 @@ pub(super) async fn admit(state: &MemberState, request: JoinRequest) -> Result<J
         // This member was already added, and has never served clients.
         return Ok(joined(old.id, members.clone()));
     }
-    let replaced = Replaced { time: state.unix_time().as_secs(), without_log: !request.has_log };
+    let replaced =
+        Replaced { time: state.lifecycle.unix_time().as_secs(), without_log: !request.has_log };
     check_members(state, &request, &members, old)?;
     check_removals(&state.repair, &request, &urls, &members, replaced.time)?;
     if let Some(old) = old {
@@ -76,7 +77,7 @@ async fn check_sender(
     }
     // A member added by an operator does not know the cluster token, so its former cluster id and member id are
     // accepted instead. Ids are not secret, so this exception applies only to peer URLs that the cluster knows.
-    let is_listed = survey::find_by_urls(&member.members(), urls).is_some();
+    let is_listed = survey::find_by_urls(&member.cluster.members(), urls).is_some();
     let is_known = is_listed || member.repair.removals.lock().expects_rejoin(urls);
     match request.former {
         Some(former) if former.cluster_id != member.cluster_id => {

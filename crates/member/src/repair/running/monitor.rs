@@ -11,11 +11,14 @@ use etched_wal::disk::Disk;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 
+use crate::peers::links::PeerHandles;
 use crate::repair::evidence::damage::DataFault;
 use crate::repair::evidence::files::{PeersFile, RepairFiles};
 use crate::repair::evidence::history::{EMPTY_ORIGIN, LogHistory, UNRECORDED_ORIGIN};
 use crate::repair::evidence::protocol::StatusRequest;
 use crate::repair::evidence::survey::Survey;
+use crate::state::cluster::SharedCluster;
+use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
@@ -60,10 +63,10 @@ async fn maintain_peers_file<D: Disk>(member: &MemberState, files: &RepairFiles<
         }
         writing = None;
         // A learner that replays the log passes through old configurations that do not include it.
-        let is_member = member.cluster().members.contains_key(&member.member_id);
+        let is_member = member.cluster.read().members.contains_key(&member.member_id);
         let was_always_alone = saved.is_none()
             && member.config.initial_cluster.len() < 2
-            && member.cluster().members.len() == 1;
+            && member.cluster.read().members.len() == 1;
         if is_member
             && !was_always_alone
             && let peers = current_peers(member)
@@ -79,13 +82,15 @@ async fn maintain_peers_file<D: Disk>(member: &MemberState, files: &RepairFiles<
                 .threads
                 .spawn("peers-file", move || drop((files.set_peers(&peers), done)));
         }
-        let _ = timeout_at(member.job_ticker().next_tick(), member.repair.changed.notified()).await;
+        let _ =
+            timeout_at(member.lifecycle.job_ticker().next_tick(), member.repair.changed.notified())
+                .await;
     }
 }
 
 fn current_peers(member: &MemberState) -> PeersFile {
-    let members = member.members();
-    let history = member.history().to_persistent();
+    let members = member.cluster.members();
+    let history = member.identity.history().to_persistent();
     PeersFile {
         cluster_id: member.cluster_id,
         member_id: member.member_id,
@@ -109,20 +114,22 @@ async fn watch_histories(member: &MemberState) {
         if member.repair.history.lock().origin != Some(EMPTY_ORIGIN) {
             others.clear();
         }
-        if member.leader().is_none() || !member.lifecycle.is_published() {
-            others.extend(remote_peer_urls(member));
+        if member.raft.leader().is_none() || !member.lifecycle.is_published() {
+            others.extend(remote_peer_urls(&member.cluster, member.member_id));
         }
         if others.is_empty() {
-            sleep_until(member.job_ticker().last_tick_within(config.election_timeout)).await;
+            sleep_until(member.lifecycle.job_ticker().last_tick_within(config.election_timeout))
+                .await;
             continue;
         }
-        let before = member.history();
-        let survey = survey_peers(member, &others).await;
+        let before = member.identity.history();
+        let survey = survey_peers(&member.config, &member.peers, member.cluster_id, &others).await;
         // Check the local history from both before and after the survey, because a restored member can receive its
         // first entry at any moment.
-        let own = member.as_caller();
-        let history = member.history();
-        let urls = member.cluster().members.get(&own.member_id).map(|own| own.peer_urls.clone());
+        let own = member.identity.as_caller();
+        let history = member.identity.history();
+        let urls =
+            member.cluster.read().members.get(&own.member_id).map(|own| own.peer_urls.clone());
         let is_led = |history| survey.has_active_fork(own, urls.as_deref().unwrap_or(&[]), history);
         if is_led(&before) && is_led(&history) {
             tracing::error!(
@@ -148,7 +155,7 @@ async fn watch_histories(member: &MemberState) {
 async fn learn_origin(member: &MemberState) {
     member.lifecycle.published().await;
     let mut pause = INTERVAL;
-    while learn_from_peers(member).await.is_err() || member.history().origin.is_none() {
+    while learn_from_peers(member).await.is_err() || member.identity.history().origin.is_none() {
         // Retry early when a peer connects, because it may just have been upgraded.
         let _ = timeout(pause, member.repair.peer_connected.notified()).await;
         sleep(INTERVAL).await;
@@ -161,12 +168,14 @@ async fn learn_origin(member: &MemberState) {
 /// # Errors
 /// Fails if the local member has no quorum, because it may then not belong to the peers' cluster.
 pub(super) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> {
-    member.wait_for_linearizable_read().await?;
-    let others = remote_peer_urls(member);
-    let survey = survey_peers(member, &others).await;
-    let own = member.history();
+    member.reads.wait_for_linearizable_read().await?;
+    let others = remote_peer_urls(&member.cluster, member.member_id);
+    let survey = survey_peers(&member.config, &member.peers, member.cluster_id, &others).await;
+    let own = member.identity.history();
     let mut without_origin = 0;
-    for view in survey.with_same_history(member.as_caller(), &own).filter(|view| view.has_leader) {
+    for view in
+        survey.with_same_history(member.identity.as_caller(), &own).filter(|view| view.has_leader)
+    {
         member.repair.removals.lock().merge(&view.removals);
         let mut history = member.repair.history.lock();
         // An equal last term shows that the peer follows the same leader.
@@ -184,19 +193,17 @@ pub(super) async fn learn_from_peers(member: &MemberState) -> Result<(), Error> 
     Ok(())
 }
 
-pub(crate) fn remote_peer_urls(state: &MemberState) -> Vec<Vec<String>> {
-    let others = state.members().into_iter().filter(|member| member.id != state.member_id);
+pub(crate) fn remote_peer_urls(cluster: &SharedCluster, member_id: u64) -> Vec<Vec<String>> {
+    let others = cluster.members().into_iter().filter(|member| member.id != member_id);
     others.map(|member| member.peer_urls).collect()
 }
 
-pub(crate) async fn survey_peers(member: &MemberState, others: &[Vec<String>]) -> Survey {
-    let wait = 2 * member.config.election_timeout;
-    Survey::collect(
-        &member.peers.client,
-        Some(member.cluster_id),
-        others,
-        &StatusRequest::default(),
-        wait,
-    )
-    .await
+pub(crate) async fn survey_peers(
+    config: &Config,
+    peers: &PeerHandles,
+    cluster_id: u64,
+    others: &[Vec<String>],
+) -> Survey {
+    let wait = 2 * config.election_timeout;
+    Survey::collect(&peers.client, Some(cluster_id), others, &StatusRequest::default(), wait).await
 }

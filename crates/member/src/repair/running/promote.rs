@@ -18,9 +18,12 @@ use tokio::sync::watch;
 use super::{join, sender};
 use crate::cluster::leader;
 use crate::cluster::member_changes;
+use crate::peers::links::PeerHandles;
 use crate::repair::evidence::protocol::{self, ClusterView, PROMOTE, Status};
 use crate::repair::evidence::refusal::Refusal;
 use crate::state::background::wait_unless_stopped;
+use crate::state::cluster::SharedCluster;
+use crate::state::config::Config;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
@@ -40,10 +43,12 @@ pub async fn for_client(
     let promoted = promote_via_leader(member, id, token).await;
     if promoted == Err(Error::MemberNotLearner)
         && member.config.has(Gate::AutoJoin)
-        && fetch_view(member, id).await.is_ok_and(|view| view.promotes_itself)
+        && fetch_view(&member.config, &member.cluster, &member.peers, id)
+            .await
+            .is_ok_and(|view| view.promotes_itself)
     {
-        member.wait_for_linearizable_read().await?;
-        return Ok(member.members());
+        member.reads.wait_for_linearizable_read().await?;
+        return Ok(member.cluster.members());
     }
     promoted
 }
@@ -51,7 +56,7 @@ pub async fn for_client(
 /// Promotes a learner without authentication. Anyone can send this request, so the learner must confirm that it wants
 /// to be promoted.
 pub(super) async fn for_learner(member: &MemberState, id: u64) -> Result<(), Refusal> {
-    if !fetch_view(member, id).await?.admits {
+    if !fetch_view(&member.config, &member.cluster, &member.peers, id).await?.admits {
         return Err(Error::PermissionDenied.into());
     }
     promote_via_leader(member, id, None).await?;
@@ -70,10 +75,15 @@ async fn promote_via_leader(
     }
 }
 
-async fn fetch_view(state: &MemberState, id: u64) -> Result<ClusterView, Refusal> {
-    let urls = state.cluster().members.get(&id).map(|member| member.peer_urls.clone());
+async fn fetch_view(
+    config: &Config,
+    cluster: &SharedCluster,
+    peers: &PeerHandles,
+    id: u64,
+) -> Result<ClusterView, Refusal> {
+    let urls = cluster.read().members.get(&id).map(|member| member.peer_urls.clone());
     let urls = urls.ok_or(Refusal::NoMember(id))?;
-    match sender::fetch_status(&state.config, &state.peers, &urls).await? {
+    match sender::fetch_status(config, peers, &urls).await? {
         Status::Running(view) if view.member_id == id => Ok(view),
         _ => Err(Refusal::OtherProcess(urls.join(","))),
     }
@@ -81,23 +91,27 @@ async fn fetch_view(state: &MemberState, id: u64) -> Result<ClusterView, Refusal
 
 /// If the local member is a learner, requests its promotion as soon as it has caught up.
 pub(crate) async fn run(state: Arc<MemberState>, mut stop: watch::Receiver<bool>) {
-    let caller = state.as_caller();
+    let caller = state.identity.as_caller();
     let mut pause = BACKOFF_MIN;
     let wait = state.config.request_timeout();
     while state.config.has(Gate::AutoJoin) && wait_unless_stopped(pause, &mut stop).await {
-        if !state.lifecycle.is_published() || state.wait_for_linearizable_read().await.is_err() {
+        if !state.lifecycle.is_published()
+            || state.reads.wait_for_linearizable_read().await.is_err()
+        {
             continue;
         }
         if !state.raft.is_learner() {
             return;
         }
         state.repair.promotes_itself.store(true, Ordering::Relaxed);
-        let mut voters = state.members();
+        let mut voters = state.cluster.members();
         voters.retain(|member| !member.is_learner);
-        voters.sort_by_key(|member| state.leader().is_none_or(|leader| leader.get() != member.id));
+        voters.sort_by_key(|member| {
+            state.raft.leader().is_none_or(|leader| leader.get() != member.id)
+        });
         let mut refusals = Vec::new();
         for voter in &voters {
-            let client = state.client_for(voter.id);
+            let client = state.identity.client_for(voter.id);
             match protocol::call::<()>(&client, &voter.peer_urls, PROMOTE, &caller, wait).await {
                 Ok(()) => return tracing::info!("this learner has caught up, and was promoted"),
                 Err(error) => refusals.push(format!("{}: {error}", voter.name)),

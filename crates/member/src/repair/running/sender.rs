@@ -30,7 +30,7 @@ pub(super) async fn check_ticket(
     urls: &[String],
     ticket: Option<Ticket>,
 ) -> Result<Standby, Refusal> {
-    let own = member.cluster().members.get(&member.member_id).map(|own| own.peer_urls.clone());
+    let own = member.cluster.read().members.get(&member.member_id).map(|own| own.peer_urls.clone());
     let digest = ticket.map(|ticket| ticket.digest(&own.unwrap_or_default()));
     match fetch_status(&member.config, &member.peers, urls).await? {
         Status::Standby(standby) if standby.digest == digest => Ok(standby),

@@ -19,6 +19,7 @@ use crate::repair::evidence::protocol::{
 use crate::repair::evidence::refusal::Refusal;
 use crate::repair::evidence::survey;
 use crate::state::gate::Gate;
+use crate::state::identity::Identity;
 use crate::state::member::MemberState;
 
 /// A member reports low space if the flusher's capacity is below this threshold, which corresponds to 128 MiB of free
@@ -49,22 +50,22 @@ pub async fn handle(
         JOIN if admits => encode(&join::admit(member, decode(body)?).await?),
         PROMOTE if admits => {
             let learner = decode(body)?;
-            check_cluster(member, learner, None)?;
+            check_cluster(&member.identity, member.cluster_id, learner, None)?;
             encode(&promote::for_learner(member, learner.member_id).await?)
         }
         ROLLING_HASH if repairs => {
             let RollingRequest { caller, history, from, to } = decode(body)?;
-            check_cluster(member, caller, history.as_ref())?;
+            check_cluster(&member.identity, member.cluster_id, caller, history.as_ref())?;
             encode(&compare::rolling_hash(&member.repair, from, to).await)
         }
         STORE_HASH if repairs => {
             let StoreHashRequest { caller, history, revision } = decode(body)?;
-            check_cluster(member, caller, history.as_ref())?;
+            check_cluster(&member.identity, member.cluster_id, caller, history.as_ref())?;
             encode(&compare::store_hash(member, revision).await?)
         }
         STORE if repairs => {
             let request: StoreRequest = decode(body)?;
-            check_cluster(member, request.caller, None)?;
+            check_cluster(&member.identity, member.cluster_id, request.caller, None)?;
             donor::send(member, request, from).await.map(RepairResponse::Store)
         }
         _ => Err(Refusal::NoSuchPath),
@@ -72,13 +73,14 @@ pub async fn handle(
 }
 
 fn check_cluster(
-    member: &MemberState,
+    identity: &Identity,
+    cluster_id: u64,
     caller: Caller,
     history: Option<&LogHistory>,
 ) -> Result<(), Refusal> {
-    if caller.cluster_id != member.cluster_id {
+    if caller.cluster_id != cluster_id {
         Err(Refusal::OtherCluster)
-    } else if history.is_some_and(|history| member.history().contradicts(history)) {
+    } else if history.is_some_and(|history| identity.history().contradicts(history)) {
         Err(Refusal::OtherHistory)
     } else {
         Ok(())
@@ -88,27 +90,28 @@ fn check_cluster(
 async fn status(state: &MemberState, request: StatusRequest) -> Status {
     let config = &state.config;
     let repair = &state.repair;
-    if let Some(member) = survey::find_by_urls(&state.members(), &request.waiting) {
+    if let Some(member) = survey::find_by_urls(&state.cluster.members(), &request.waiting) {
         repair.mark_under_repair(member.id);
     }
     if let Some((urls, reason)) = &request.standby
         && let Some(reason) = WaitReason::from_name(reason)
-        && let Some(member) = survey::find_by_urls(&state.members(), urls)
+        && let Some(member) = survey::find_by_urls(&state.cluster.members(), urls)
     {
         repair.mark_waiting(member.id, reason.name());
     }
-    let read = tokio::time::timeout(config.election_timeout, state.wait_for_linearizable_read());
-    let is_confirmed = request.confirm && state.leader().is_some() && read.await == Ok(Ok(()));
-    let members = state.members();
-    let history = state.history();
-    let alarms = state.cluster().alarms.iter().copied().collect();
+    let read =
+        tokio::time::timeout(config.election_timeout, state.reads.wait_for_linearizable_read());
+    let is_confirmed = request.confirm && state.raft.leader().is_some() && read.await == Ok(Ok(()));
+    let members = state.cluster.members();
+    let history = state.identity.history();
+    let alarms = state.cluster.read().alarms.iter().copied().collect();
     let removals = repair.removals.lock().clone();
     Status::Running(ClusterView {
         cluster_id: state.cluster_id,
         member_id: state.member_id,
         members,
-        is_leader: state.is_leader(),
-        has_leader: state.leader().is_some() && state.lifecycle.is_published(),
+        is_leader: state.raft.is_leader(),
+        has_leader: state.raft.leader().is_some() && state.lifecycle.is_published(),
         is_confirmed,
         sends_store: config.has(Gate::SelfRepair),
         admits: config.has(Gate::AutoJoin),
@@ -119,7 +122,7 @@ async fn status(state: &MemberState, request: StatusRequest) -> Status {
         alarms,
         has_little_space: state.store.flush.disk_capacity_bytes() < LOW_SPACE_CAPACITY_BYTES
             || state.store.disk.lacks_space(),
-        free_bytes: state.measured_free_bytes(),
+        free_bytes: state.space.measured_free_bytes(),
         applied: repair.applied.lock().clone(),
         is_applied_verified: true,
     })

@@ -252,10 +252,16 @@ pub fn can_enter_standby<D: Disk>(
 /// Called when the member has just learned of its removal. Returns whether it was replaced automatically while its
 /// volume was missing, in which case it rejoins the cluster.
 pub(crate) async fn was_replaced(member: &MemberState) -> bool {
-    let own = member.cluster().members.get(&member.member_id).map(|own| own.peer_urls.clone());
+    let own = member.cluster.read().members.get(&member.member_id).map(|own| own.peer_urls.clone());
     let Some(urls) = own.filter(|_| member.config.has(Gate::AutoJoin)) else { return false };
-    let survey = monitor::survey_peers(member, &monitor::remote_peer_urls(member)).await;
-    survey.has_replaced(member.as_caller(), &urls, &member.history())
+    let survey = monitor::survey_peers(
+        &member.config,
+        &member.peers,
+        member.cluster_id,
+        &monitor::remote_peer_urls(&member.cluster, member.member_id),
+    )
+    .await;
+    survey.has_replaced(member.identity.as_caller(), &urls, &member.identity.history())
 }
 
 /// Called when the member has just learned of its removal. A restore with the old token gives a member its original id
@@ -265,11 +271,17 @@ pub(crate) async fn was_replaced(member: &MemberState) -> bool {
 /// Fails if the notice may have come from that cluster. The data is then still needed.
 pub(crate) async fn refuse_foreign_removal(member: &MemberState) -> Result<(), StartError> {
     let id = member.member_id;
-    let history = member.history();
-    let own = member.cluster().members.get(&id).map(|own| own.peer_urls.clone());
+    let history = member.identity.history();
+    let own = member.cluster.read().members.get(&id).map(|own| own.peer_urls.clone());
     let Some(urls) = own.filter(|_| history.began_with_restore()) else { return Ok(()) };
-    let survey = monitor::survey_peers(member, &monitor::remote_peer_urls(member)).await;
-    if !survey.may_be_foreign_removal(member.as_caller(), &urls, &history) {
+    let survey = monitor::survey_peers(
+        &member.config,
+        &member.peers,
+        member.cluster_id,
+        &monitor::remote_peer_urls(&member.cluster, member.member_id),
+    )
+    .await;
+    if !survey.may_be_foreign_removal(member.identity.as_caller(), &urls, &history) {
         if history.is_unused() {
             tracing::warn!(
                 "this member was restored from a snapshot, and has never served. If the members that report its \

@@ -267,7 +267,7 @@ mod tests {
         let member = Arc::clone(&booted.state);
         let members: Vec<u64> = member.cluster.read().members.keys().copied().collect();
         assert_eq!((members, member.cluster.read().removed.len()), (vec![own], 2));
-        assert!(member.lifecycle.is_published() && member.is_leader());
+        assert!(member.lifecycle.is_published() && member.raft.is_leader());
         drop((booted, member));
         let again = testing::start_as(&disk, forced).expect("it may be asked for again");
         assert_eq!(again.state.cluster.read().members.len(), 1);

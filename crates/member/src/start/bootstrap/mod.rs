@@ -54,9 +54,10 @@ use crate::repair::evidence::ticket::JoinSecret;
 use crate::spans::Tracer;
 use crate::start::bootstrap::initial_cluster::InitialCluster;
 use crate::start::bootstrap::open_storage::OpenedStorage;
+use crate::state::cluster::SharedCluster;
 use crate::state::config::{Config, wal_options};
 use crate::state::gate::Gate;
-use crate::state::member::MemberState;
+use crate::state::member::{Components, MemberState};
 use crate::state::request_id::IdGenerator;
 use crate::store::database::Store;
 use crate::store::database::file_sizes::FileSizes;
@@ -224,15 +225,15 @@ pub fn boot<D: Disk>(
                     linked = Err(error);
                     Box::new(NoNetwork)
                 });
-            MemberState {
+            MemberState::new(Components {
                 member_id,
                 cluster_id,
                 reader: state.reader.clone(),
                 hub: Arc::clone(&state.hub),
                 wakes: Arc::new(StreamWakers::new(network_threads)),
-                auth: Auth::new(tokens, &config.auth, Arc::clone(&state.users)),
-                cluster: Arc::clone(&state.cluster),
-                leases: Leases::new(Arc::clone(&state.lessor), network_threads),
+                auth: Arc::new(Auth::new(tokens, &config.auth, Arc::clone(&state.users))),
+                cluster: SharedCluster::new(Arc::clone(&state.cluster)),
+                leases: Arc::new(Leases::new(Arc::clone(&state.lessor), network_threads)),
                 store: Arc::new(Store::new(
                     storage,
                     pins,
@@ -241,21 +242,27 @@ pub fn boot<D: Disk>(
                     &config,
                     checkpoint_log,
                 )),
-                raft: Arc::new(RaftHandle::new(network_threads, ids, replayed, budgets)),
-                peers: PeerHandles::new(peer_client, network, PEER_HASHES_MAX, budgets),
-                lifecycle: Lifecycle::begin(),
-                repair: RepairState::new(saved, files.past_repairs(), join_secret, now),
+                raft: Arc::new(RaftHandle::new(
+                    cluster_id,
+                    member_id,
+                    network_threads,
+                    ids,
+                    replayed,
+                    budgets,
+                )),
+                peers: Arc::new(PeerHandles::new(peer_client, network, PEER_HASHES_MAX, budgets)),
+                lifecycle: Arc::new(Lifecycle::begin(now)),
+                repair: Arc::new(RepairState::new(saved, files.past_repairs(), join_secret)),
                 metrics: Arc::new(Metrics::new(member_id)),
                 audit,
                 tracer,
-                timings: Arc::default(),
-                config,
-            }
+                config: Arc::new(config),
+            })
         })
     });
     linked?;
     let member = raft_log.state();
-    member.update_is_learner();
+    member.raft.update_is_learner(&member.cluster.read());
     member.metrics.forced_start.set_former_voters(&former_voters);
     for feature in &member.config.features {
         member.metrics.set_feature_gate(feature.name, feature.beta, feature.enabled);
@@ -693,7 +700,10 @@ mod tests {
         wal.save(Some(&hard_state), &added, true).expect("a working disk");
         wal.close().expect("a working disk");
         let booted = start_as(&disk, config()).expect("a member");
-        assert_eq!(booted.state.cluster().members.keys().collect::<Vec<_>>(), [&1, &2, &3, &4]);
+        assert_eq!(
+            booted.state.cluster.read().members.keys().collect::<Vec<_>>(),
+            [&1, &2, &3, &4]
+        );
     }
 
     /// Entries of term 1 that change members.
@@ -728,7 +738,7 @@ mod tests {
             assert_eq!(cluster.members.keys().collect::<Vec<_>>(), [&1], "{what}");
             assert!(!cluster.members[&1].is_learner, "{what}");
             assert!(cluster.removed.contains(&9), "{what}");
-            assert!(booted.state.is_leader(), "{what}");
+            assert!(booted.state.raft.is_leader(), "{what}");
         }
     }
 }

@@ -102,10 +102,13 @@ async fn survey(state: &MemberState) -> Others {
     if state.lifecycle.hears_leader() {
         return Others::Work;
     }
-    let members = state.members();
+    let members = state.cluster.members();
     let voters = || members.iter().filter(|member| !member.is_learner);
     let others = voters().filter(|voter| voter.id != state.member_id);
-    let answers = join_all(others.map(|voter| probe::ask(state, voter, &members))).await;
+    let answers = join_all(others.map(|voter| {
+        probe::ask(&state.config, &state.identity, &state.peers.client, voter, &members)
+    }))
+    .await;
     Others::judge(&answers, voters().count())
 }
 

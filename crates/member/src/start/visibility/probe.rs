@@ -23,7 +23,8 @@ use crate::peers::links::client::{
     CLUSTER_ID, GRPC_PREFIX_BYTES, PeerClient, PeerRequest, PeerResponse,
 };
 use crate::repair::evidence::protocol::{Caller, STATUS, Status, StatusRequest};
-use crate::state::member::MemberState;
+use crate::state::config::Config;
+use crate::state::identity::Identity;
 
 /// The probed state of a voter. If several URLs respond, the greatest value wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,14 +38,20 @@ pub(super) enum Voter {
 }
 
 /// Probes `voter`, which is one of `members`.
-pub(super) async fn ask(member: &MemberState, voter: &Member, members: &[Member]) -> Voter {
+pub(super) async fn ask(
+    config: &Config,
+    identity: &Identity,
+    client: &PeerClient,
+    voter: &Member,
+    members: &[Member],
+) -> Voter {
     let prober = Prober {
-        client: &member.peers.client,
-        own: Caller { cluster_id: member.cluster_id, member_id: member.member_id },
+        client,
+        own: identity.as_caller(),
         voter: voter.id,
         members,
         // The same as the connect timeout.
-        timeout: member.config.election_timeout + Duration::from_secs(1),
+        timeout: config.election_timeout + Duration::from_secs(1),
     };
     let at_peer_urls = best(voter.peer_urls.iter().map(|url| prober.ask_peer_url(url))).await;
     if at_peer_urls > Voter::Runs {

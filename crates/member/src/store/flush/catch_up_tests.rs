@@ -86,7 +86,8 @@ fn burst(member: &mut Member, log: &[Bytes], committed: impl Fn(usize) -> usize)
     let count = |member: &Member| (member.node().last_index() - MEMBERS) as usize;
     for place in count(member)..log.len() {
         let message = append(member, log, place..place + 1, committed(place));
-        crate::peers::receive(&member.state, message).expect("a valid message");
+        crate::peers::receive(&member.state.raft, &member.state.peers, message)
+            .expect("a valid message");
     }
     member.settle().expect("a working disk");
     count(member)

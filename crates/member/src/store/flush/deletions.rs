@@ -17,9 +17,8 @@ use etched_storage::Margin;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::network_thread::deadlines::with_deadline;
-use crate::state::member::MemberState;
+use crate::state::space::Space;
 use crate::store::database::disk_state::FileState;
-use crate::store::flush::space;
 
 /// Maximum number of keys that can be deleted without checking for space. Their tombstones always fit, unless the file
 /// is [`FileState::Exhausted`].
@@ -46,7 +45,7 @@ pub(crate) fn lease_reserve(lessor: &Lessor) -> u64 {
     count as u64 * tombstone_bytes(mean + 1) * 5 / 4
 }
 
-impl MemberState {
+impl Space {
     /// Rejects a request that adds tombstones if the disk has no space for any tombstones.
     ///
     /// # Errors
@@ -72,7 +71,7 @@ impl MemberState {
     }
 
     fn needs_measure(&self, keys: usize) -> bool {
-        keys > KEYS_MAX && space::available_bytes(self) < LOW_SPACE_BYTES + keys as u64 * KEY_BYTES
+        keys > KEYS_MAX && self.disk_available_bytes() < LOW_SPACE_BYTES + keys as u64 * KEY_BYTES
     }
 
     /// Rejects a lease revocation if the tombstones of its keys would not fit into the database file. The caller holds

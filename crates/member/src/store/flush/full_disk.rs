@@ -43,7 +43,7 @@ impl Flusher {
 
     /// The space that a commit of `step` must leave free.
     pub(super) fn margin(&self, step: &FlushStep) -> Margin {
-        let is_short = self.lacks_space() || self.member.has_nospace_alarm();
+        let is_short = self.lacks_space() || self.member.cluster.has_nospace_alarm();
         // A step that contains only removals or a compaction frees space.
         let makes_space = step.since.is_none() || is_short && step.commit.records.is_empty();
         if makes_space {
@@ -76,7 +76,7 @@ impl Flusher {
             }
             FileState::Exhausted => self.paused_until = Some(clock::now() + SPACE_CHECK_INTERVAL),
         }
-        self.member.report_full_disk();
+        self.member.alarms.report_full_disk();
         Ok(())
     }
 
@@ -156,8 +156,8 @@ impl Flusher {
             disk.on_tombstones_fit();
         }
         if self.lacks_space() {
-            self.member.report_full_disk();
-        } else if !self.member.has_nospace_alarm() {
+            self.member.alarms.report_full_disk();
+        } else if !self.member.cluster.has_nospace_alarm() {
             disk.on_alarm_disarmed();
         }
         self.next_space_check = clock::now() + SPACE_CHECK_INTERVAL;

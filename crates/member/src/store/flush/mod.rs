@@ -114,7 +114,7 @@ impl Flusher {
     fn limit_waiting_bytes(&self) -> u64 {
         let reserve = deletions::lease_reserve(&self.member.leases.lessor.lock());
         self.member.store.set_lease_reserve(reserve);
-        let left = space::available_bytes(&self.member);
+        let left = self.member.space.disk_available_bytes();
         let for_data = left.saturating_sub(reserve);
         self.member.store.flush.set_disk_capacity_bytes(space::waiting_bytes_max(for_data));
         left

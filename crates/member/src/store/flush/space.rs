@@ -7,7 +7,7 @@ use etched_storage::Storage;
 use etched_wal::disk::{Disk as _, RealDisk};
 
 use crate::state::config::Config;
-use crate::state::member::MemberState;
+use crate::state::space::Space;
 use crate::store::database::VolumeSizes;
 
 /// Between two checkpoints, the WAL may grow by the free space divided by this value. The database file grows by about
@@ -19,20 +19,15 @@ const WAITING_BYTES_MIN: u64 = 2 << 20;
 /// After a full disk, new records are accepted again when there is space for this many bytes of them.
 pub(super) const NEW_RECORDS_BYTES: u64 = 2 * WAITING_BYTES_MIN;
 
-/// Returns the smaller of the free bytes on the database volume and on the WAL volume.
-pub(super) fn available_bytes(member: &MemberState) -> u64 {
-    available_in(&member.store.storage, member.config.wal_dir.as_deref())
-}
-
 fn available_in(storage: &Storage, wal_dir: Option<&Path>) -> u64 {
     let free_in = |dir| RealDisk.free_bytes(dir).unwrap_or(u64::MAX);
     storage.available_bytes().min(wal_dir.map_or(u64::MAX, free_in))
 }
 
-impl MemberState {
+impl Space {
     /// Returns the smaller of the free bytes on the database volume and on the WAL volume.
     pub fn disk_available_bytes(&self) -> u64 {
-        available_bytes(self)
+        available_in(&self.store.storage, self.config.wal_dir.as_deref())
     }
 
     /// Returns the free bytes for new data that the flusher last measured, without asking the file system. Returns 0 if

@@ -100,7 +100,7 @@ fn a_member_that_hears_of_no_alarm_brings_all_of_its_log_into_a_full_file() {
         member.flush().expect("a working disk");
     }
     assert_ne!(member.state.store.disk.file(), FileState::Writable);
-    assert!(!member.state.has_nospace_alarm());
+    assert!(!member.state.cluster.has_nospace_alarm());
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn space_that_comes_from_outside_is_seen_at_the_next_look() {
     let mut member = start(&disk);
     disk.set_store_free_bytes(Some(0));
     put_many(&mut member, 1);
-    let is_full = |member: &SteppedMember<SimDisk>| member.state.disk_is_full();
+    let is_full = |member: &SteppedMember<SimDisk>| member.state.space.disk_is_full();
     while !is_full(&member) {
         member.flush().expect("a working disk");
     }
@@ -133,10 +133,10 @@ fn a_put_that_another_members_alarm_refuses_raises_no_alarm_for_this_member() {
     // Simulate a member whose database file was full earlier, and whose own alarm has been disarmed.
     state.store.disk.on_commit_no_space();
     state.store.disk.set_records_fit(true);
-    assert_eq!(state.check_quota(1), Err(Error::NoSpace));
+    assert_eq!(state.space.check_quota(1), Err(Error::NoSpace));
     member.propose(RequestKind::Alarm, &alarm(AlarmAction::Deactivate)).expect("a working disk");
-    assert!(!state.has_nospace_alarm());
-    assert_eq!(state.check_quota(1), Ok(()));
+    assert!(!state.cluster.has_nospace_alarm());
+    assert_eq!(state.space.check_quota(1), Ok(()));
 }
 
 #[test]
@@ -161,19 +161,21 @@ fn a_deletion_whose_tombstones_find_no_space_is_refused_before_it_is_in_the_log(
     member.flush().expect("there is room");
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("no network");
     let state = Arc::clone(&member.state);
-    let mut admit = |deletion: &pb::DeleteRangeRequest| match state.admit_deletion(deletion)? {
-        true => {
-            let mut measured = std::pin::pin!(state.measure_deletions(vec![deletion.clone()]));
-            let first = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
-            assert!(runtime.block_on(first).is_pending(), "it waits for the flusher");
-            member.flush().expect("nothing waits");
-            let second = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
-            assert!(runtime.block_on(second).is_pending(), "it waits for the count");
-            member.settle().expect("a working disk");
-            runtime.block_on(measured).map(drop)
-        }
-        false => Ok(()),
-    };
+    let mut admit =
+        |deletion: &pb::DeleteRangeRequest| match state.space.admit_deletion(deletion)? {
+            true => {
+                let mut measured =
+                    std::pin::pin!(state.space.measure_deletions(vec![deletion.clone()]));
+                let first = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
+                assert!(runtime.block_on(first).is_pending(), "it waits for the flusher");
+                member.flush().expect("nothing waits");
+                let second = std::future::poll_fn(|cx| Poll::Ready(measured.as_mut().poll(cx)));
+                assert!(runtime.block_on(second).is_pending(), "it waits for the count");
+                member.settle().expect("a working disk");
+                runtime.block_on(measured).map(drop)
+            }
+            false => Ok(()),
+        };
     let some = pb::DeleteRangeRequest { range_end: "many/00000000000000000100".into(), ..all() };
     assert_eq!(admit(&all()), Ok(()));
     disk.set_store_free_bytes(Some(SPACE_FOR_REMOVALS));
@@ -192,10 +194,10 @@ async fn a_commit_for_a_snapshot_waits_for_the_batch_that_readers_already_see() 
     let status = &state.raft.status;
     // A flusher that has stopped answers at once.
     state.store.flush.stop();
-    assert_eq!(state.commit_now().await, Err(Error::Stopped));
+    assert_eq!(state.backlog.commit_now().await, Err(Error::Stopped));
     let in_batch = status.visible.fetch_add(1, Ordering::AcqRel) + 1;
     assert_eq!(in_batch, status.applied.load(Ordering::Acquire) + 1);
-    assert!(tokio::time::timeout(minute, state.commit_now()).await.is_err());
+    assert!(tokio::time::timeout(minute, state.backlog.commit_now()).await.is_err());
 }
 
 /// Puts random, incompressible keys and values of the given lengths, and flushes them to the database file.
@@ -246,7 +248,7 @@ fn the_log_stays_whole_while_a_checkpoint_waits_for_space() {
     put_noise(&mut member, 2, 10, 10_000);
     assert!(member.state.store.storage.has_backlog());
     member.flush().expect("a full disk is no error");
-    assert!(member.state.has_nospace_alarm());
+    assert!(member.state.cluster.has_nospace_alarm());
     disk.restart(Loss::Process);
     assert_eq!(start(&disk).state.reader.key_count(), 100);
 }
@@ -277,9 +279,9 @@ fn a_second_learner_outlives_a_crash_and_a_start_with_a_lower_limit() {
         member.state.raft.inbox.push(Event::Reconfigure { change, waiter });
         member.settle().expect("a working disk");
     }
-    assert_eq!(member.state.members().len(), 3);
+    assert_eq!(member.state.cluster.members().len(), 3);
     member.flush().expect("a working disk");
     drop(member);
     disk.restart(Loss::Unsynced);
-    assert_eq!(start(&disk).state.members().len(), 3);
+    assert_eq!(start(&disk).state.cluster.members().len(), 3);
 }

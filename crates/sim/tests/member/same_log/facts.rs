@@ -29,14 +29,14 @@ pub(super) fn collect(member: &MemberState, is_swept: bool) -> Facts {
     let mut facts = rows.facts;
     collect_keys(member, &mut facts);
     check_snapshot(member, is_swept);
-    let lessor = member.lessor();
+    let lessor = member.leases.lessor();
     for id in lessor.leases() {
         let lease = lessor.time_to_live(id, Duration::ZERO, true).expect("it is in the list");
         let mut keys = lease.keys;
         keys.sort_unstable();
         facts.insert(format!("lease {id}"), format!("{} s, {keys:?}", lease.granted).into());
     }
-    facts.insert("cluster".to_owned(), format!("{:?}", *member.cluster()).into());
+    facts.insert("cluster".to_owned(), format!("{:?}", *member.cluster.read()).into());
     let auth = (member.auth.is_enabled(), member.auth.revision());
     facts.insert("auth".to_owned(), format!("{auth:?}").into());
     facts

@@ -134,7 +134,7 @@ async fn run(world: &Rc<World>, fault: Fault, machine: &Machine, time: Duration,
 }
 
 fn freeze(world: &World, machine: &Machine, until: Instant) {
-    let campaigns = machine.api().is_some_and(|api| api.member.leader().is_none());
+    let campaigns = machine.api().is_some_and(|api| api.member.raft.leader().is_none());
     world.count("members frozen without a leader", usize::from(campaigns));
     machine.frozen_until.update(|frozen_until| frozen_until.max(until));
     // A member notices only a pause of more than half an election timeout.

@@ -131,7 +131,7 @@ impl Machine {
     }
 
     pub(super) fn is_leader(&self) -> bool {
-        self.api().is_some_and(|api| api.member.is_leader())
+        self.api().is_some_and(|api| api.member.raft.is_leader())
     }
 
     /// Ends the process at once. After a power cut, clients learn of that only when the machine is back.

@@ -66,7 +66,7 @@ impl Peer {
 
     fn receive(&self, message: Message) {
         // The message is dropped if the inbox is full.
-        let _ = peers::receive(&self.state, message);
+        let _ = peers::receive(&self.state.raft, &self.state.peers, message);
         self.waker.take().into_iter().for_each(Waker::wake);
     }
 }
@@ -253,9 +253,9 @@ impl Wires {
                 "{url}: member {:x}, {:?}, leader {:x?}, members {:x?}, {:?}",
                 peer.state.member_id,
                 peer.state.lifecycle.phase(),
-                peer.state.leader(),
-                Vec::from_iter(peer.state.members().iter().map(|member| member.id)),
-                peer.state.history_header()
+                peer.state.raft.leader(),
+                Vec::from_iter(peer.state.cluster.members().iter().map(|member| member.id)),
+                peer.state.identity.history_header()
             ),
         };
         Vec::from_iter(self.listeners.borrow().iter().map(describe)).join("\n")
@@ -265,7 +265,8 @@ impl Wires {
     pub(super) fn dial(&self, from: &Peer) {
         let own = &from.state;
         let own_url = &from.state.config.advertise_peer_urls[0];
-        for member in own.members().into_iter().filter(|member| member.id != own.member_id) {
+        for member in own.cluster.members().into_iter().filter(|member| member.id != own.member_id)
+        {
             let url = &member.peer_urls[0];
             if self.is_cut(own_url, url) || self.is_cut(url, own_url) {
                 continue;
@@ -281,7 +282,7 @@ impl Wires {
                 _ => continue,
             };
             let accepts = |to: &MemberState, from: &MemberState| {
-                let header = from.history_header().unwrap_or_default();
+                let header = from.identity.history_header().unwrap_or_default();
                 peers::accepts_history(
                     to,
                     from.member_id,
@@ -289,8 +290,8 @@ impl Wires {
                     &from.config.advertise_peer_urls[0],
                 )
             };
-            if to.state.cluster().removed.contains(&own.member_id) {
-                own.stop_as_removed();
+            if to.state.cluster.read().removed.contains(&own.member_id) {
+                own.lifecycle.stop_as_removed();
             } else if own.peers.active_since(member.id).is_none()
                 && accepts(&to.state, own)
                 && accepts(own, &to.state)
@@ -341,7 +342,7 @@ impl Wires {
             for (to, message, body) in addressed {
                 let mut to = to
                     .and_then(|to| to.upgrade())
-                    .filter(|to| !to.state.cluster().removed.contains(&message.from()));
+                    .filter(|to| !to.state.cluster.read().removed.contains(&message.from()));
                 if let Some((body, mark)) = body.zip(announced_mark(&message)) {
                     to.take_if(|to| {
                         let disk = &to.disk;

@@ -401,7 +401,7 @@ impl Server {
 
     /// After a snapshot, a member that has served clients must accept them as soon as it knows a leader. Never returns.
     async fn check_port_opens(&self, member: &MemberState) {
-        let is_ready = || self.was_published.get() && member.leader().is_some();
+        let is_ready = || self.was_published.get() && member.raft.leader().is_some();
         self.fail_after(2 * STEP, "a member accepts no clients after a snapshot", is_ready).await;
     }
 
@@ -522,7 +522,7 @@ impl Server {
                 let result = member.run_once(thread);
                 let place = Place::of(&self.world, self.number);
                 let journal = member.take_journal();
-                let members = || member.state.cluster().members.values().cloned().collect();
+                let members = || member.state.cluster.read().members.values().cloned().collect();
                 if self.world.has_model() {
                     self.world.history().record(place, journal, members);
                 }

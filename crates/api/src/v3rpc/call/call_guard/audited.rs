@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_audit::{Audit, Origin, Outcome, is_always_logged};
-use etched_authentication::Credentials;
+use etched_authentication::{Auth, Credentials};
+use etched_member::lifecycle::Lifecycle;
 use etched_member::state::member::MemberState;
 use tonic::{Code, Status};
 
@@ -40,7 +41,7 @@ impl AuditedCall {
 
     pub(super) fn received(&mut self, member: &MemberState, audit: &Audit, request: &Bytes) {
         if is_always_logged(self.method.path()) {
-            let origin = origin(member, &self.credentials, self.address);
+            let origin = origin(&member.lifecycle, &member.auth, &self.credentials, self.address);
             audit.on_call_start(&origin, self.method.path(), request);
             self.origin = Some(origin);
         }
@@ -68,8 +69,9 @@ impl AuditedCall {
             _ => return,
         };
         let origin = self.origin.take();
-        let origin =
-            origin.unwrap_or_else(|| self::origin(member, &self.credentials, self.address));
+        let origin = origin.unwrap_or_else(|| {
+            self::origin(&member.lifecycle, &member.auth, &self.credentials, self.address)
+        });
         audit.on_call_end(&origin, self.method.path(), self.request.as_ref(), outcome);
     }
 
@@ -85,11 +87,12 @@ impl AuditedCall {
 }
 
 pub(super) fn origin(
-    member: &MemberState,
+    lifecycle: &Lifecycle,
+    auth: &Auth,
     credentials: &Credentials,
     address: Option<SocketAddr>,
 ) -> Origin {
-    Origin { user: member.auth.caller_name(credentials, || member.now()), address }
+    Origin { user: auth.caller_name(credentials, || lifecycle.now()), address }
 }
 
 /// Whether a write that failed with this status may still be applied. Errors are matched by message, because the lock

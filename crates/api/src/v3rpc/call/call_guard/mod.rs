@@ -173,7 +173,7 @@ impl WatchAudit {
         let Some(audit) = member.audit.as_ref() else { return };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let request = pb::WatchRequest { request_union }.encode_to_vec().into();
-        let origin = audited::origin(member, credentials, self.address);
+        let origin = audited::origin(&member.lifecycle, &member.auth, credentials, self.address);
         audit.on_call_end(
             &origin,
             Method::Watch.path(),

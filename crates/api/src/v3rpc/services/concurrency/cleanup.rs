@@ -103,7 +103,7 @@ impl AbandonedKey {
                 failure: vec![op(request_op::Request::RequestTxn(txn))],
             };
         }
-        member.propose_as_server(RequestKind::Txn, &txn.encode_to_vec())
+        member.proposals.submit_as_server(RequestKind::Txn, &txn.encode_to_vec())
     }
 
     fn compare_unmodified(&self) -> pb::Compare {

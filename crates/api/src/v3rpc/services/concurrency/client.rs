@@ -56,13 +56,13 @@ impl Client {
         cost: u64,
     ) -> Result<(ApplyResponse, i64), Error> {
         let api = self.frontend.serving().await?;
-        api.member.check_quota(cost)?;
-        let outcome = api.writes.propose(self.origin, &self.credentials, kind, body, 0).await?;
+        api.member.space.check_quota(cost)?;
+        let outcome = api.writes.execute(self.origin, &self.credentials, kind, body, 0).await?;
         Ok((outcome.result?, outcome.revision))
     }
 
     pub(super) fn has_peers(&self) -> bool {
-        self.frontend.latest().member.cluster().members.len() > 1
+        self.frontend.latest().member.cluster.read().members.len() > 1
     }
 }
 
@@ -73,7 +73,7 @@ pub(super) async fn lease_or_grant(client: &Client, named: i64) -> Result<i64, S
     }
     let Client { frontend, credentials, .. } = client;
     let api = frontend.serving().await?;
-    api.member.check_quota(quota::LEASE_COST)?;
+    api.member.space.check_quota(quota::LEASE_COST)?;
     let api = frontend.authorize_proposal(api, credentials, Action::Authenticated).await?;
     let id = api.member.raft.next_lease_id();
     let request = pb::LeaseGrantRequest { ttl: SESSION_TTL, id };
@@ -151,7 +151,7 @@ pub(super) async fn read_linearizable(
 ) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
     let ranges = &ranges;
     let read = |api: Arc<Api>| async move {
-        while let Err(error) = api.member.wait_for_linearizable_read().await {
+        while let Err(error) = api.member.reads.wait_for_linearizable_read().await {
             let phase = api.member.lifecycle.phase();
             if error != Error::Timeout || !phase.is_published() || phase.lacks_quorum() {
                 return Err(error.into());
@@ -177,10 +177,10 @@ async fn read(
 ) -> Result<(Vec<Option<KeyValue>>, i64), Status> {
     let success = ranges.into_iter().map(|range| op(request_op::Request::RequestRange(range)));
     let txn = pb::TxnRequest { success: success.collect(), ..Default::default() };
-    let allowed = api.member.authorize(&client.credentials, Action::Txn(&txn))?;
+    let allowed = api.member.authorizer.authorize(&client.credentials, Action::Txn(&txn))?;
     on_read_pool(client.origin.caller, move || {
         let (reply, revision) = api.member.reader.txn_read_only(&txn).map_err(read_error)?;
-        api.member.check_auth_revision(allowed)?;
+        api.member.authorizer.check_auth_revision(allowed)?;
         let found = reply.responses.iter().map(first_kv).collect::<Result<_, _>>()?;
         Ok((found, revision))
     })

@@ -82,7 +82,7 @@ impl KeyWatch {
                 ..Default::default()
             };
             // If the hub refuses the watch, the stream ends.
-            let _ = api.member.create_watch(&stream, &client.credentials, 0, &create)?;
+            let _ = api.member.authorizer.create_watch(&stream, &client.credentials, 0, &create)?;
         }
         let (replies, header, events) = Default::default();
         Ok(Self { frontend: Arc::clone(&client.frontend), stream, replies, header, events })

@@ -97,7 +97,7 @@ pub(crate) fn watch(
     let ticker = tick(Arc::clone(&frontend), Arc::clone(&stream));
     let encoding = call.encoding;
     let deadline = call.deadline;
-    let ending = call.guard;
+    let guard = call.guard;
     let replies = WatchResponses {
         frontend,
         stream,
@@ -112,7 +112,7 @@ pub(crate) fn watch(
         moving,
         encoding,
     };
-    let mut response = ending.stream(replies, encoding, deadline);
+    let mut response = guard.stream(replies, encoding, deadline);
     if let Some(value) = ordered_progress {
         response.headers_mut().insert(ORDERED_PROGRESS, value);
     }
@@ -147,7 +147,7 @@ async fn handle_requests(
                 let (api, result) = loop {
                     let api = frontend.serving().await?;
                     let seen = api.member.reader.current_revision();
-                    match api.member.create_watch(&stream, &credentials, seen, &create) {
+                    match api.member.authorizer.create_watch(&stream, &credentials, seen, &create) {
                         Err(Error::Stopped) => {}
                         result => break (api, result),
                     }
@@ -161,7 +161,7 @@ async fn handle_requests(
                         stream.refuse(&watch_refusal(refused));
                     }
                 }
-                compacted.start_if_needed(&stream, api.member.now());
+                compacted.start_if_needed(&stream, api.member.lifecycle.now());
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 stream.cancel(cancel.watch_id);
@@ -177,7 +177,7 @@ async fn handle_requests(
 /// Waits for a read index if there is a quorum. Timeouts are retried, so a lagging member delays events but never fails
 /// the watch.
 async fn catch_up(api: Arc<Api>) {
-    while api.member.catch_up_if_quorum().await == Err(Error::Timeout) {}
+    while api.member.authorizer.catch_up_if_quorum().await == Err(Error::Timeout) {}
 }
 
 /// Sends periodic progress notifications. The interval is lengthened by up to 10% of jitter, so that streams do not all

@@ -233,12 +233,12 @@ impl Client {
             world.machines[place.machine].api().filter(|_| fault.machine == Some(place.machine))?;
         let token = token.map(|token| HeaderValue::from_str(token).expect("plain text"));
         let is_token_ahead =
-            || api.member.is_token_ahead(&Credentials::new(token.as_ref(), None, true));
+            || api.member.authorizer.is_token_ahead(&Credentials::new(token.as_ref(), None, true));
         let is_held = match fault.fault {
             Fault::Freeze => fault.until - fault.began >= world.settings.config.election_timeout,
             Fault::Isolate | Fault::Exile => {
                 fault.began.elapsed() > NOTICE
-                    && (api.member.leader().is_none() || is_token_ahead())
+                    && (api.member.raft.leader().is_none() || is_token_ahead())
             }
             Fault::HangApply => is_token_ahead(),
             _ => false,

@@ -66,7 +66,7 @@ impl Client {
         let Some(machine) = self.world.machines.get(place.machine) else { return };
         let is_early = self.requires_leader
             && machine.snapshot_at.get().is_some_and(|at| at.elapsed() < PROMPT)
-            && machine.api().is_some_and(|api| api.member.leader().is_none());
+            && machine.api().is_some_and(|api| api.member.raft.leader().is_none());
         if is_early {
             self.world.count("calls before a leader is known", 1);
         }

@@ -153,7 +153,7 @@ pub(super) async fn remove_leader_of_two(site: &mut Site, order: &[usize]) {
     }
     site.require_connected();
     come_to_rest(site, pair).await;
-    let first_leads = site.member(pair[0]).await.is_leader();
+    let first_leads = site.member(pair[0]).await.raft.is_leader();
     let [leader, survivor] = if first_leads { [pair[0], pair[1]] } else { [pair[1], pair[0]] };
     let member = site.member(leader).await;
     let node_id = member.member_id;
@@ -162,7 +162,7 @@ pub(super) async fn remove_leader_of_two(site: &mut Site, order: &[usize]) {
     let (sender, _response) = oneshot::channel();
     site.cut_after_next_change();
     member.raft.send(Event::Reconfigure { change, waiter: Waiter { thread: 0, sender } });
-    let is_removed = async || member.cluster().removed.contains(&node_id);
+    let is_removed = async || member.cluster.read().removed.contains(&node_id);
     site.wait_until("the leader is not removed", is_removed).await;
     drop(member);
     site.stop(&[leader]).await;
@@ -301,7 +301,7 @@ pub(super) async fn diverge(site: &mut Site, order: &[usize], have_leases_matche
     let victim = site.wait_for("a member does not start", async || site.running(order[0])).await;
     let id = 1 + site.rng.below_u64(1 << 40) as i64;
     let before = victim.repair.past_repairs.len();
-    victim.internals().lessor.lock().grant(id, 9000, victim.now()).expect("a new lease");
+    victim.internals().lessor.lock().grant(id, 9000, victim.lifecycle.now()).expect("a new lease");
     drop(victim);
     if !have_leases_matched {
         site.start_each(&order[1..]).await;

@@ -140,7 +140,7 @@ pub(super) async fn save(site: &Site) -> Backup {
     let kept = site.record.borrow().kept.clone();
     let mut snapshot = Vec::new();
     let member = site.member(0).await;
-    member.commit_now().await.expect("it runs");
+    member.backlog.commit_now().await.expect("it runs");
     let written = etched_datadir::snapshot::write(&member.store.view(), |part| {
         snapshot.extend_from_slice(&part.bytes);
         Ok(())

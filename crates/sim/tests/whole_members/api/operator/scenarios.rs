@@ -91,7 +91,7 @@ async fn join_past_empty_peer(site: &mut Site) {
     }
     site.start(0);
     let first = site.wait_for("m0 does not join", async || site.running(0)).await;
-    assert!(first.members().is_empty(), "m0 has a log without a quorum");
+    assert!(first.cluster.members().is_empty(), "m0 has a log without a quorum");
     (1..4).for_each(|at| site.start(at));
 }
 
@@ -128,7 +128,7 @@ async fn repeat_restore(site: &mut Site) {
     let leaders = RefCell::new(BTreeSet::new());
     let meets_old = |at: &usize| {
         let Some((restored, old)) = site.running(*at).zip(site.running(2)) else { return false };
-        leaders.borrow_mut().extend(restored.is_leader().then_some(*at));
+        leaders.borrow_mut().extend(restored.raft.is_leader().then_some(*at));
         !leaders.borrow().contains(at) && old.peers.active_since(restored.member_id).is_some()
     };
     match site.soon(async || (0..2).filter(meets_old).last()).await {

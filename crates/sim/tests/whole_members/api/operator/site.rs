@@ -424,12 +424,12 @@ impl Site {
                 "m{at} has a write twice"
             );
             assert_eq!(
-                (member.members().len(), member.cluster().alarms.len()),
+                (member.cluster.members().len(), member.cluster.read().alarms.len()),
                 (self.machines.len(), 0)
             );
             let auth_revision = member.auth.is_enabled().then(|| member.auth.revision());
             assert_eq!(auth_revision, self.auth_revision, "m{at} has other users");
-            leases.insert(BTreeSet::from_iter(member.lessor().leases()));
+            leases.insert(BTreeSet::from_iter(member.leases.lessor().leases()));
         }
         assert_eq!(leases.len(), 1, "members have different leases: {leases:?}");
         assert!(!kept.is_empty(), "no client has written");
@@ -462,6 +462,7 @@ fn url(at: usize) -> String {
 
 pub(super) fn id_at(state: &MemberState, at: usize) -> Option<u64> {
     state
+        .cluster
         .members()
         .iter()
         .find(|member| member.peer_urls == initial(at).peer_urls)

@@ -331,9 +331,9 @@ impl Keeper {
         else {
             return;
         };
-        let last_second =
-            (api.member.now() + (end - Instant::now())).saturating_sub(Duration::from_millis(1001));
-        let lease = api.member.lessor().time_to_live(self.id, last_second, false);
+        let last_second = (api.member.lifecycle.now() + (end - Instant::now()))
+            .saturating_sub(Duration::from_millis(1001));
+        let lease = api.member.leases.lessor().time_to_live(self.id, last_second, false);
         assert_ne!(lease.and_then(|it| it.remaining), Some(0), "a lease ends early: {:x}", self.id);
     }
 
