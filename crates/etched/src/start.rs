@@ -6,13 +6,13 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use etched_server::Builder;
+use etched_server::{AuditLog, Builder};
 use tracing::error;
 
 use crate::signals;
 use etched_config::bootstrap::{self, find_by_dns};
 use etched_config::settings::Settings;
-use etched_logging::AuditOptions;
+use etched_logging::{AuditOptions, OutputError};
 
 /// Runs a server until it stops. A startup or runtime failure is logged as one line, and yields exit code 1.
 pub fn start(mut settings: Settings) -> ExitCode {
@@ -24,7 +24,7 @@ pub fn start(mut settings: Settings) -> ExitCode {
         error!(level = "fatal", error = %reason, "discovery failed");
         return ExitCode::FAILURE;
     }
-    let audit = match settings.logging.audit.as_ref().map(AuditOptions::open).transpose() {
+    let audit = match settings.logging.audit.as_ref().map(open_audit_log).transpose() {
         Ok(audit) => audit,
         Err(error) => {
             error!(level = "fatal", error = %error, "cannot open the audit log");
@@ -61,6 +61,11 @@ pub(crate) fn has_log(dir: &Path) -> bool {
             .is_ok_and(|entry| entry.path().extension().is_some_and(|extension| extension == "wal"))
     };
     std::fs::read_dir(dir).is_ok_and(|mut entries| entries.any(is_part))
+}
+
+fn open_audit_log(options: &AuditOptions) -> Result<AuditLog, OutputError> {
+    let log = AuditLog::new(options.open()?);
+    Ok(options.excluded.iter().cloned().fold(log, AuditLog::exclude))
 }
 
 #[cfg(test)]

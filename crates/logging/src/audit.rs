@@ -2,8 +2,6 @@
 
 use std::io::{self, Write};
 
-use etched_server::AuditLog;
-
 use super::Level;
 use super::output::{Output, OutputError, Sink};
 use super::rotate::Rotation;
@@ -20,11 +18,11 @@ pub struct AuditOptions {
 }
 
 impl AuditOptions {
-    /// Opens the outputs.
+    /// Opens the outputs, and returns a writer that writes to all of them.
     ///
     /// # Errors
     /// [`OutputError`] if an output cannot be opened.
-    pub fn open(&self) -> Result<AuditLog, OutputError> {
+    pub fn open(&self) -> Result<impl Write + Send + use<>, OutputError> {
         let open = |output: &Output| {
             // Do not rotate anything but a regular file: a pipe, a device or a symbolic link must not be renamed.
             let is_special = matches!(output, Output::File(path)
@@ -32,8 +30,7 @@ impl AuditOptions {
             // The records contain key names, so the file is as private as the database.
             Sink::open(output, (!is_special).then_some(self.rotation), 0o600)
         };
-        let sinks = Sinks(self.outputs.iter().map(open).collect::<Result<_, _>>()?);
-        Ok(self.excluded.iter().cloned().fold(AuditLog::new(sinks), AuditLog::exclude))
+        Ok(Sinks(self.outputs.iter().map(open).collect::<Result<_, _>>()?))
     }
 }
 
