@@ -23,7 +23,7 @@ use tonic::{Status, Streaming};
 
 use crate::access::Timeouts;
 use crate::endpoint::Endpoint;
-use crate::error::{Error, NO_RESPONSE};
+use crate::error::{Error, NoResponse};
 
 /// Default timeout for a short request.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,7 +115,7 @@ impl Channel {
     ) -> Result<T, Status> {
         match timeout(self.command_timeout, request).await {
             Ok(response) => response.map(tonic::Response::into_inner),
-            Err(_) => Err(Status::unavailable(NO_RESPONSE)),
+            Err(_) => Err(NoResponse.into()),
         }
     }
 

@@ -16,13 +16,14 @@ use crate::error::{Error, NO_RESPONSE};
 /// The HTTP/2 client preface, followed by an empty SETTINGS frame.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-const CHECK_CA: &str =
-    "--cacert must have the CA of the server, and its certificate must be for this address";
+const CHECK_CA: &str = "--cacert must contain the server's CA, and the server's certificate must be valid for this address";
 const CHECK_DATES: &str = "check the dates of the server's certificates, and this machine's clock";
-const CHECK_CERT: &str = "the server needs a certificate that it trusts in --cert and --key";
+const CHECK_CERT: &str =
+    "the server requires a trusted client certificate: specify one with --cert and --key";
 const NO_TLS: &str =
-    "if the server has no TLS, write http:// before the endpoint, or leave out --cacert and --cert";
-const HAS_TLS: &str = "the server uses TLS: write https:// before the endpoint, and give --cacert";
+    "if the server does not use TLS, prefix the endpoint with http://, or omit --cacert and --cert";
+const HAS_TLS: &str =
+    "the server uses TLS: prefix the endpoint with https://, and specify --cacert";
 
 /// A client for the endpoints of one cluster.
 pub struct Client {
@@ -101,7 +102,7 @@ impl Client {
     /// # Errors
     /// As [`connect`](Self::connect).
     pub async fn reconnect_to_any(&self, login: &Channel) -> Result<Channel, Error> {
-        let mut lost = Error::Unavailable(NO_RESPONSE.to_owned());
+        let mut last_error = Error::Unavailable(NO_RESPONSE.to_owned());
         for _ in 0..self.endpoints.len() {
             let endpoint = self.current()?;
             let attempt = async {
@@ -109,12 +110,14 @@ impl Client {
                 Self::check_responsive(channel.clone()).await.map(|()| channel)
             };
             match attempt.await {
-                Err(error) => lost = Error::Unavailable(format!("{}: {error}", endpoint.authority)),
+                Err(error) => {
+                    last_error = Error::Unavailable(format!("{}: {error}", endpoint.authority))
+                }
                 connected => return connected,
             }
             self.fail_over();
         }
-        Err(lost)
+        Err(last_error)
     }
 
     async fn check_responsive(channel: Channel) -> Result<(), Error> {
@@ -129,7 +132,7 @@ impl Client {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let mut worst = None;
+        let mut reported_error = None;
         for _ in 0..self.endpoints.len().max(1) {
             let endpoint = self.current()?;
             let attempt = async {
@@ -141,15 +144,15 @@ impl Client {
                 done => return done,
             };
             self.fail_over();
-            if !matches!(worst, Some(Error::Tls { .. })) {
+            if !matches!(reported_error, Some(Error::Tls { .. })) {
                 let at = |reason| format!("{}: {reason}", endpoint.authority);
-                worst = Some(match self.diagnose_tls(endpoint, &reason).await {
+                reported_error = Some(match self.diagnose_tls(endpoint, &reason).await {
                     Some((reason, hint)) => Error::Tls { reason: at(reason), hint },
                     None => Error::Unavailable(at(reason)),
                 });
             }
         }
-        Err(worst.expect("there was an attempt"))
+        Err(reported_error.expect("the loop runs at least once"))
     }
 
     /// Connects to this endpoint, and logs in.
@@ -193,8 +196,8 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`].
     pub async fn dial(&self, endpoint: &Arc<Endpoint>) -> Result<Channel, Error> {
-        let opening = Channel::open(Arc::clone(endpoint), &self.tls, self.timeouts);
-        let opened = timeout(self.timeouts.dial, opening).await;
+        let connecting = Channel::open(Arc::clone(endpoint), &self.tls, self.timeouts);
+        let opened = timeout(self.timeouts.dial, connecting).await;
         let opened = opened.map_err(|_| Error::Unavailable(NO_RESPONSE.to_owned()))?;
         opened.map_err(|error| Error::Unavailable(error.to_string()))
     }
@@ -205,11 +208,12 @@ impl Client {
     pub async fn diagnose_tls(
         &self,
         endpoint: &Endpoint,
-        lost: &str,
+        reason: &str,
     ) -> Option<(String, &'static str)> {
         // These errors are not caused by TLS. A TLS misconfiguration closes the connection, whereas a member without a
         // quorum either returns an error or does not respond.
-        if lost == NO_RESPONSE || lost.starts_with("etcdserver:") || lost.contains("deadline") {
+        if reason == NO_RESPONSE || reason.starts_with("etcdserver:") || reason.contains("deadline")
+        {
             return None;
         }
         let attempt = async {

@@ -157,12 +157,12 @@ impl fmt::Display for Endpoint {
 
 /// Splits an endpoint into its lowercase scheme, which may be empty, and the remainder.
 fn split_scheme(text: &str) -> (String, &str) {
-    let short = || {
+    let split_short_form = || {
         text.split_once(':').filter(|(scheme, rest)| {
             matches!(*scheme, "unix" | "unixs") && rest.parse::<u16>().is_err()
         })
     };
-    let (scheme, rest) = text.split_once("://").or_else(short).unwrap_or(("", text));
+    let (scheme, rest) = text.split_once("://").or_else(split_short_form).unwrap_or(("", text));
     (scheme.to_ascii_lowercase(), rest)
 }
 
@@ -208,8 +208,8 @@ mod tests {
         for right in ["a:1", "https://[::1]:1/", "unix:///run/etcd", "unixs:etcd.sock"] {
             assert_eq!(Endpoint::check(right), Ok(()), "{right}");
         }
-        for wrong in ["htps://a:1", "https:/a:1", "a", "https://a", "http://u:p@a:1", ""] {
-            assert!(Endpoint::check(wrong).is_err(), "{wrong}");
+        for invalid in ["htps://a:1", "https:/a:1", "a", "https://a", "http://u:p@a:1", ""] {
+            assert!(Endpoint::check(invalid).is_err(), "{invalid}");
         }
     }
 }

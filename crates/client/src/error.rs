@@ -1,5 +1,8 @@
 //! The errors of a client, classified by how a caller can recover.
 
+use std::error::Error as _;
+use std::sync::Arc;
+
 use tonic::{Code, Status};
 
 /// The error text for a timeout.
@@ -76,6 +79,26 @@ impl From<Status> for Error {
     }
 }
 
+/// A request timed out on the client, before the server responded.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("{}", NO_RESPONSE)]
+pub struct NoResponse;
+
+impl NoResponse {
+    /// Whether `status` was created from this error, and not received from a server.
+    pub fn caused(status: &Status) -> bool {
+        status.source().is_some_and(<dyn std::error::Error>::is::<Self>)
+    }
+}
+
+impl From<NoResponse> for Status {
+    fn from(error: NoResponse) -> Self {
+        let mut status = Self::unavailable(error.to_string());
+        status.set_source(Arc::new(error));
+        status
+    }
+}
+
 /// Whether the request or its response exceeded a size limit. A request rejected for its size has no effect.
 pub fn is_too_large(status: &Status) -> bool {
     // The messages of grpc-go and of tonic.
@@ -87,6 +110,14 @@ pub fn is_too_large(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_client_timeout_is_recognised_by_its_type() {
+        let timeout = Status::from(NoResponse);
+        assert!(NoResponse::caused(&timeout));
+        assert!(!NoResponse::caused(&Status::unavailable(timeout.message())));
+        assert!(matches!(timeout.into(), Error::Unavailable(_)));
+    }
 
     #[test]
     fn another_member_is_tried_after_a_learner() {

@@ -48,7 +48,7 @@ impl Watch {
         });
         let (requests, receiver) = mpsc::channel(1);
         let sent = requests.try_send(pb::WatchRequest { request_union: Some(create) });
-        sent.expect("a new channel has room for one request");
+        sent.expect("a new channel has capacity for one request");
         let mut request = tonic::Request::new(ReceiverStream::new(receiver));
         // Make a member without a leader cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));

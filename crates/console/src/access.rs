@@ -26,8 +26,9 @@ const LOOPBACK_HOSTS: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-const FOREIGN_ORIGIN_MESSAGE: &str = "The console answers only its own page, at http://127.0.0.1 or http://localhost. \
-                             On another machine, forward its port with ssh, and open it there as localhost.\n";
+const FOREIGN_ORIGIN_MESSAGE: &str = "The console accepts requests only from its own page, at http://127.0.0.1 or \
+                                      http://localhost. To use it from another machine, forward its port with ssh, \
+                                      and connect to localhost.\n";
 
 const HEADERS: [(HeaderName, &str); 8] = [
     (header::CONTENT_SECURITY_POLICY, CSP),
@@ -60,9 +61,9 @@ impl SessionAuth {
     }
 
     /// Exchanges a URL's single-use secret for the session token.
-    pub(crate) fn exchange(&self, given: &str) -> Option<String> {
+    pub(crate) fn exchange(&self, presented: &str) -> Option<String> {
         let mut unused = self.one_time_secret.lock().unwrap_or_else(PoisonError::into_inner);
-        if !constant_time_eq(given, &unused) {
+        if !constant_time_eq(presented, &unused) {
             return None;
         }
         *unused = secret().ok()?;
@@ -70,10 +71,10 @@ impl SessionAuth {
     }
 
     fn is_authorized(&self, headers: &HeaderMap) -> bool {
-        let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        given
-            .and_then(|given| given.strip_prefix("Bearer "))
-            .is_some_and(|given| constant_time_eq(given, &self.token))
+        let presented = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        presented
+            .and_then(|presented| presented.strip_prefix("Bearer "))
+            .is_some_and(|presented| constant_time_eq(presented, &self.token))
     }
 }
 
@@ -84,9 +85,9 @@ fn secret() -> Result<String, getrandom::Error> {
 }
 
 /// Compares two strings in a time that does not depend on where they differ.
-fn constant_time_eq(given: &str, secret: &str) -> bool {
-    let differences = given.bytes().zip(secret.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
-    given.len() == secret.len() && differences == 0
+fn constant_time_eq(presented: &str, secret: &str) -> bool {
+    let differences = presented.bytes().zip(secret.bytes()).fold(0, |sum, (a, b)| sum | (a ^ b));
+    presented.len() == secret.len() && differences == 0
 }
 
 /// Whether the request is addressed to a loopback host name and is not cross-origin.
@@ -116,7 +117,10 @@ pub(crate) async fn guard(
     let refusal = if !is_local_origin(request.headers()) {
         Some((StatusCode::FORBIDDEN, FOREIGN_ORIGIN_MESSAGE))
     } else if needs_token && !access.is_authorized(request.headers()) {
-        Some((StatusCode::UNAUTHORIZED, "open the address that the console has printed\n"))
+        Some((
+            StatusCode::UNAUTHORIZED,
+            "not logged in: open the address that the console printed in the terminal\n",
+        ))
     } else {
         None
     };
@@ -161,7 +165,7 @@ mod tests {
 
     #[test]
     fn other_hosts_and_other_origins_are_refused() {
-        for (host, is_ours) in [
+        for (host, is_allowed) in [
             ("127.0.0.1:8000", true),
             ("localhost:9000", true),
             ("[::1]:8000", true),
@@ -170,10 +174,10 @@ mod tests {
             ("127.0.0.1.example:8000", false),
             ("127.0.0.1:8000.example", false),
         ] {
-            assert_eq!(is_local_origin(&headers(&[("host", host)])), is_ours, "{host}");
+            assert_eq!(is_local_origin(&headers(&[("host", host)])), is_allowed, "{host}");
         }
         assert!(!is_local_origin(&HeaderMap::new()));
-        for (name, value, is_ours) in [
+        for (name, value, is_allowed) in [
             ("origin", "http://localhost:8000", true),
             ("origin", "http://localhost:8001", false),
             ("origin", "https://localhost:8000", false),
@@ -183,7 +187,7 @@ mod tests {
             ("sec-fetch-site", "cross-site", false),
         ] {
             let request = headers(&[("host", "localhost:8000"), (name, value)]);
-            assert_eq!(is_local_origin(&request), is_ours, "{name}: {value}");
+            assert_eq!(is_local_origin(&request), is_allowed, "{name}: {value}");
         }
     }
 }

@@ -33,7 +33,7 @@ const RESPONSE_BYTES: usize = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
-    #[error("{0} is no backup of this cluster, whose ID is {1:x}")]
+    #[error("{0} is not a backup of this cluster, whose ID is {1:x}")]
     OtherCluster(String, u64),
     #[error("this revision was removed by a compaction, and the backup does not have it")]
     NoRevision,
@@ -100,14 +100,14 @@ impl Backup {
     ) -> Result<Self, BackupError> {
         let (backup, timeline) = list(&location, &encryption, cluster).await?;
         backup.check_identity(&timeline).await?;
-        let pasts = Cache::new(CACHED_REVISIONS_MAX);
+        let revision_cache = Cache::new(CACHED_REVISIONS_MAX);
         let changes = Cache::new(CACHED_KEYS_MAX);
         Ok(Self {
             location,
             encryption,
             cluster,
             read_lock: Arc::default(),
-            revisions: pasts,
+            revisions: revision_cache,
             changes,
         })
     }
@@ -121,8 +121,8 @@ impl Backup {
         request: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, BackupError> {
         let revision = request.revision;
-        let is_wanted = |past: &RevisionTable| past.revision == revision;
-        if request.range_end.is_empty() && self.revisions.find(is_wanted).is_none() {
+        let is_match = |table: &RevisionTable| table.revision == revision;
+        if request.range_end.is_empty() && self.revisions.find(is_match).is_none() {
             let changes = self.changes(&request.key, revision).await?;
             if changes.last < revision {
                 return Err(BackupError::NoRevision);
@@ -134,7 +134,7 @@ impl Backup {
         let read = async move |backup: &_, timeline: &_| {
             RevisionTable::read(backup, timeline, revision).await
         };
-        Ok(self.find_or_read(&self.revisions, is_wanted, read).await?.range(request)?)
+        Ok(self.find_or_read(&self.revisions, is_match, read).await?.range(request)?)
     }
 
     /// Returns a key's changes up to a revision. If that revision is in a gap of the backup, the changes end just
@@ -147,30 +147,30 @@ impl Backup {
         key: &Bytes,
         at: i64,
     ) -> Result<Arc<KeyChanges>, BackupError> {
-        let is_wanted =
+        let is_match =
             |cached: &KeyChanges| cached.key == key && (cached.first..=cached.last).contains(&at);
         let key = key.clone();
         let read =
             async move |backup: &_, timeline: &_| KeyChanges::read(backup, timeline, key, at).await;
-        self.find_or_read(&self.changes, is_wanted, read).await
+        self.find_or_read(&self.changes, is_match, read).await
     }
 
     async fn find_or_read<T: Send + Sync + 'static>(
         &self,
         cached: &Cache<T>,
-        is_wanted: impl Fn(&T) -> bool,
+        is_match: impl Fn(&T) -> bool,
         read: impl AsyncFnOnce(&etched_backup::Backup, &Timeline) -> Result<T, Error> + Send + 'static,
     ) -> Result<Arc<T>, BackupError> {
-        if let Some(found) = cached.find(&is_wanted) {
+        if let Some(found) = cached.find(&is_match) {
             return Ok(found);
         }
-        let reading = Arc::clone(&self.read_lock).lock_owned().await;
-        if let Some(found) = cached.find(&is_wanted) {
+        let read_guard = Arc::clone(&self.read_lock).lock_owned().await;
+        if let Some(found) = cached.find(&is_match) {
             return Ok(found);
         }
         let cached = cached.clone();
         self.read(async move |backup: &_, timeline: &_| {
-            let _reading = reading;
+            let _reading = read_guard;
             Ok(cached.insert(read(backup, timeline).await?))
         })
         .await
@@ -318,9 +318,9 @@ impl<T> Cache<T> {
         Self { results: Arc::default(), capacity }
     }
 
-    fn find(&self, is_wanted: impl Fn(&T) -> bool) -> Option<Arc<T>> {
+    fn find(&self, is_match: impl Fn(&T) -> bool) -> Option<Arc<T>> {
         let results = self.results.lock().unwrap_or_else(PoisonError::into_inner);
-        results.iter().find(|result| is_wanted(result)).cloned()
+        results.iter().find(|result| is_match(result)).cloned()
     }
 
     fn insert(&self, result: T) -> Arc<T> {

@@ -60,17 +60,19 @@ async fn value(store: &Store, change: &Change) -> Result<Option<Bytes>, StoreErr
     }
     Ok(match &change.to {
         Target::Text(text) => Some(Bytes::copy_from_slice(text.as_bytes())),
-        Target::Revision(..=0) => return Err(StoreError::BadRequest("this is no revision")),
+        Target::Revision(..=0) => {
+            return Err(StoreError::BadRequest("the revision must be a positive number"));
+        }
         Target::Revision(revision) => {
             let kv = store.get(&change.key.0, *revision).await?;
             let kv = kv.ok_or(StoreError::BadRequest("the key did not exist at that revision"))?;
             if may_be_lock(&kv) {
                 return Err(StoreError::BadRequest(match change.seen {
                     0 => {
-                        "this key looks like a lock, which nobody would release: if it is no lock, create it as a new key"
+                        "this key looks like a lock, and no client would release it if it were restored: if it is not a lock, create it as a new key"
                     }
                     _ => {
-                        "this key looks like a lock, whose holder would lose it: if it is no lock, edit its value"
+                        "this key looks like a lock, and restoring it would take the lock from its holder: if it is not a lock, edit its value"
                     }
                 }));
             }
@@ -146,14 +148,14 @@ pub(crate) async fn change(store: &Store, change: &Change) -> Result<ChangeRespo
     Ok(ChangeResponse { revision: header.map_or(0, |header| header.revision) })
 }
 
-/// Builds a comparison that holds while the key's mod revision is `seen`. With 0, it holds while the key does not
+/// Builds a comparison that holds while the key's mod revision is `expected_revision`. With 0, it holds while the key does not
 /// exist.
-pub(crate) fn compare_mod_revision(key: &Bytes, seen: i64) -> pb::Compare {
+pub(crate) fn compare_mod_revision(key: &Bytes, expected_revision: i64) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Mod.into(),
         key: key.clone(),
-        target_union: Some(TargetUnion::ModRevision(seen)),
+        target_union: Some(TargetUnion::ModRevision(expected_revision)),
         ..Default::default()
     }
 }
@@ -161,15 +163,15 @@ pub(crate) fn compare_mod_revision(key: &Bytes, seen: i64) -> pb::Compare {
 /// Puts a value that is too large to fit in one request together with a comparison.
 ///
 /// # Errors
-/// [`StoreError::Conflict`] if the key's mod revision is not `seen`.
+/// [`StoreError::Conflict`] if the key's mod revision is not `expected_revision`.
 pub(crate) async fn put_without_txn(
     store: &Store,
     mut put: pb::PutRequest,
-    seen: i64,
+    expected_revision: i64,
 ) -> Result<Option<pb::ResponseHeader>, StoreError> {
     let request = pb::RangeRequest { key: put.key.clone(), ..Default::default() };
     let now = store.range_from_cluster(request).await?.kvs.pop().unwrap_or_default();
-    if now.mod_revision != seen {
+    if now.mod_revision != expected_revision {
         return Err(StoreError::Conflict);
     }
     // Setting this field adds two bytes to the request.

@@ -85,8 +85,9 @@ impl Status {
 }
 
 pub(crate) async fn members(store: &Arc<Store>) -> Members {
-    let (cluster, listed) = tokio::join!(store.observer.monitor(), list_with_timeout(store));
-    let read = listed.ok().and_then(|listed| listed.header).map(|header| header.member_id);
+    let (cluster, member_list) = tokio::join!(store.observer.monitor(), list_with_timeout(store));
+    let read =
+        member_list.ok().and_then(|member_list| member_list.header).map(|header| header.member_id);
     let report = diagnose(&cluster);
     let members = cluster.members.iter().zip(&report.members).map(|(member, row)| Member {
         id: format!("{:x}", member.listed.id),
@@ -129,8 +130,8 @@ async fn list_with_timeout(store: &Arc<Store>) -> Result<pb::MemberListResponse,
         });
         task.await.unwrap_or(Err(StoreError::NoResponse))
     };
-    let listed = timeout(MEMBER_TIMEOUT, listing).await;
-    listed.unwrap_or_else(|_| {
+    let member_list = timeout(MEMBER_TIMEOUT, listing).await;
+    member_list.unwrap_or_else(|_| {
         // A single timeout may be due to a large response. Fail over only if an earlier call is still waiting too.
         if !has_permit {
             store.abort_reads();
@@ -140,17 +141,17 @@ async fn list_with_timeout(store: &Arc<Store>) -> Result<pb::MemberListResponse,
 }
 
 async fn list(store: &Store) -> Result<pb::MemberListResponse, StoreError> {
-    let ask = |channel: Channel| async move {
+    let call = |channel: Channel| async move {
         let request = pb::MemberListRequest { linearizable: false };
         channel.cluster().member_list(request).await
     };
-    store.read(ask).await
+    store.read(call).await
 }
 
 async fn status(store: &Store) -> Result<pb::StatusResponse, StoreError> {
-    let ask =
+    let request =
         |channel: Channel| async move { channel.maintenance().status(pb::StatusRequest {}).await };
-    store.read(ask).await
+    store.read(request).await
 }
 
 /// Fails immediately if the member has no leader, since a request that needs one would block for a long time.

@@ -77,23 +77,23 @@ pub(crate) fn difference_of_values(
     if is_masked {
         // A value that is no longer a Secret may still contain the Secret's data.
         let extent = Extent { whole: true, managed, masked, has_secret_key };
-        let shown = |value: Option<&[u8]>| match value {
+        let render = |value: Option<&[u8]>| match value {
             Some(value) if is_secret(value, has_secret_key) => {
                 view(value, Some(Format::Yaml), extent).text
             }
             _ => String::new(),
         };
-        return Difference { is_masked, ..difference(&shown(old), &shown(new)) };
+        return Difference { is_masked, ..difference(&render(old), &render(new)) };
     }
-    let ways =
+    let renderings =
         [(None, managed), (None, true), (Some(Format::Text), true), (Some(Format::Hex), true)];
-    for (format, managed) in ways {
+    for (format, managed) in renderings {
         let extent = Extent { whole: true, managed, masked: false, has_secret_key };
         // An empty value has no lines in any format.
-        let shown = |value: Option<&[u8]>| {
+        let render = |value: Option<&[u8]>| {
             Some(view(value.filter(|value| !value.is_empty())?, format, extent))
         };
-        let views = [shown(old), shown(new)];
+        let views = [render(old), render(new)];
         let is_mixed = matches!(&views, [Some(old), Some(new)] if old.format != new.format);
         if is_mixed || views.iter().flatten().any(|view| view.is_cut) {
             continue;
@@ -117,14 +117,14 @@ fn shorten(lines: &mut [Line]) {
     }
     for index in 1..lines.len() {
         let [old, new] = &mut lines[index - 1..=index] else { continue };
-        let shorter = old.text.len().min(new.text.len());
-        if (old.mark, new.mark) != ('-', '+') || shorter <= LONG_LINE_BYTES {
+        let min_length = old.text.len().min(new.text.len());
+        if (old.mark, new.mark) != ('-', '+') || min_length <= LONG_LINE_BYTES {
             continue;
         }
         let a = old.text.bytes();
         let b = new.text.bytes();
         let start = a.clone().zip(b.clone()).take_while(|(a, b)| a == b).count();
-        let end = a.rev().zip(b.rev()).take(shorter - start).take_while(|(a, b)| a == b).count();
+        let end = a.rev().zip(b.rev()).take(min_length - start).take_while(|(a, b)| a == b).count();
         elide(&mut old.text, start, end);
         elide(&mut new.text, start, end);
     }
@@ -133,8 +133,8 @@ fn shorten(lines: &mut [Line]) {
 /// Replaces most of the first `start` and the last `end` bytes with an ellipsis.
 fn elide(text: &mut String, start: usize, end: usize) {
     if end > CONTEXT_BYTES {
-        let kept = text.ceil_char_boundary(text.len().saturating_sub(end) + CONTEXT_BYTES);
-        text.replace_range(kept.., "…");
+        let keep_until = text.ceil_char_boundary(text.len().saturating_sub(end) + CONTEXT_BYTES);
+        text.replace_range(keep_until.., "…");
     }
     if start > CONTEXT_BYTES {
         text.replace_range(..text.floor_char_boundary(start - CONTEXT_BYTES), "…");

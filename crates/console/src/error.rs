@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use etched_client::{Error, is_too_large};
+use etched_client::{Error, NoResponse, is_too_large};
 use tonic::{Code, Status};
 
 use crate::backup::BackupError;
@@ -13,9 +13,9 @@ const REFUSALS: [(&str, &str); 4] = [
     ("mvcc: required revision is a future revision", "the cluster has not reached this revision"),
     (
         "mvcc: database space exceeded",
-        "the cluster takes no new data, because it has the alarm NOSPACE",
+        "the cluster rejects new data, because the NOSPACE alarm is active",
     ),
-    ("corrupt cluster", "the cluster refuses this, because it has the alarm CORRUPT"),
+    ("corrupt cluster", "the cluster rejected the request, because the CORRUPT alarm is active"),
     ("rpc not supported for learner", "this member is a learner; use the endpoint of another one"),
 ];
 
@@ -23,15 +23,15 @@ const REFUSALS: [(&str, &str); 4] = [
 pub(crate) enum StoreError {
     #[error("cannot reach the cluster: {0}")]
     Unreachable(String),
-    #[error("the cluster has not answered in time")]
+    #[error("the cluster did not respond in time")]
     NoResponse,
-    #[error("this needs a leader, and the cluster has none")]
+    #[error("the request needs a leader, but the cluster has none")]
     NoLeader,
     #[error("{0}")]
     Refused(String),
-    #[error("your user may not do this: none of its roles has the permission")]
+    #[error("permission denied: none of your roles allows this request")]
     Denied,
-    #[error("this cluster has users; start the console with --user NAME:PASSWORD")]
+    #[error("this cluster requires authentication; start the console with --user NAME:PASSWORD")]
     NoUser,
     #[error(
         "this revision was removed by a compaction; with --backup, the console reads it from a backup"
@@ -39,15 +39,19 @@ pub(crate) enum StoreError {
     Compacted,
     #[error(transparent)]
     Backup(#[from] BackupError),
-    #[error("the key has changed since you looked at it; nothing was written")]
+    #[error("the key has changed since it was loaded; nothing was written")]
     Conflict,
-    #[error("a key with this name exists; nothing was written")]
+    #[error("a key with this name already exists; nothing was written")]
     Exists,
-    #[error("this lease has ended")]
+    #[error("this lease has expired or was revoked")]
     NoLease,
-    #[error("the connection was lost before the answer came; look whether the change was made")]
+    #[error(
+        "the connection was lost before the response arrived; check whether the change was applied"
+    )]
     OutcomeUnknown,
-    #[error("the request is too large for the cluster, or its answer for the console")]
+    #[error(
+        "the request is too large for the cluster, or the response is too large for the console"
+    )]
     TooLarge,
     #[error("{0}")]
     BadRequest(&'static str),
@@ -60,15 +64,17 @@ impl StoreError {
             "mvcc: required revision has been compacted" => Self::Compacted,
             "no leader" => Self::NoLeader,
             "requested lease not found" => Self::NoLease,
-            "context deadline exceeded" | "no answer" => Self::NoResponse,
+            "context deadline exceeded" => Self::NoResponse,
             text if text.starts_with("request timed out") => Self::NoResponse,
-            text => Self::Refused(REFUSALS.iter().find(|(own, _)| *own == text)?.1.to_owned()),
+            text => {
+                Self::Refused(REFUSALS.iter().find(|(message, _)| *message == text)?.1.to_owned())
+            }
         })
     }
 
     fn refused(text: &str) -> Self {
         let text = text.strip_prefix("etcdserver: ").unwrap_or(text);
-        Self::Refused(format!("the cluster refuses this: {text}"))
+        Self::Refused(format!("the cluster rejected the request: {text}"))
     }
 
     /// Returns the message capitalised and with a full stop.
@@ -95,6 +101,9 @@ impl From<Error> for StoreError {
 
 impl From<Status> for StoreError {
     fn from(status: Status) -> Self {
+        if NoResponse::caused(&status) {
+            return Self::NoResponse;
+        }
         Self::from_message(status.message()).unwrap_or_else(|| match Error::from(status.clone()) {
             _ if is_too_large(&status) => Self::TooLarge,
             Error::Unavailable(_) if is_connection_lost(&status) => {

@@ -206,20 +206,20 @@ async fn last_deletion(
     let mut missing = from;
     let mut probed = 0;
     for probes in probes(oldest, from).chunks(PROBES_PER_TXN) {
-        let mut present = None;
+        let mut existing_at = None;
         for (at, exists) in probes.iter().zip(exists(store, key, probes).await?) {
             if exists {
-                present = Some(*at);
+                existing_at = Some(*at);
                 break;
             }
             missing = *at;
             probed += 1;
         }
-        let Some(mut present) = present else { continue };
-        while missing - present > 1 {
-            let middle = present.midpoint(missing);
+        let Some(mut existing_at) = existing_at else { continue };
+        while missing - existing_at > 1 {
+            let middle = existing_at.midpoint(missing);
             match *exists(store, key, &[middle]).await? {
-                [true] => present = middle,
+                [true] => existing_at = middle,
                 _ => (missing, probed) = (middle, probed + 1),
             }
         }
@@ -231,9 +231,11 @@ async fn last_deletion(
 /// Returns the revisions to probe, from just before `from` down to `oldest`. For a long range, these are only some
 /// revisions close to `from`, plus evenly spaced samples.
 fn probes(oldest: i64, from: i64) -> Vec<i64> {
-    let near = (0..i64::BITS - 1).map_while(|power| from.checked_sub(1 << power));
-    let far = (0..PROBES).map(|part| oldest + (from - oldest).max(PROBES) * part / PROBES);
-    let mut probes: Vec<i64> = near.chain(far).filter(|at| (oldest..from).contains(at)).collect();
+    let recent_probes = (0..i64::BITS - 1).map_while(|power| from.checked_sub(1 << power));
+    let spread_probes =
+        (0..PROBES).map(|part| oldest + (from - oldest).max(PROBES) * part / PROBES);
+    let mut probes: Vec<i64> =
+        recent_probes.chain(spread_probes).filter(|at| (oldest..from).contains(at)).collect();
     probes.sort_unstable_by(|a, b| b.cmp(a));
     probes.dedup();
     probes

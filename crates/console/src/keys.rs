@@ -158,7 +158,7 @@ async fn page(
     mut response: pb::RangeResponse,
 ) -> Result<Page, StoreError> {
     let prefix = &level.prefix.0;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut page = Page::default();
     let mut start = Bytes::new();
     let mut reads = 1;
@@ -186,7 +186,8 @@ async fn page(
             return Ok(page);
         }
         // A short page must fill the screen, so the time limit does not apply to it.
-        let is_late = !level.is_short && page.children.len() > 1 && began.elapsed() > PAGE_TIME;
+        let is_late =
+            !level.is_short && page.children.len() > 1 && started_at.elapsed() > PAGE_TIME;
         if reads == READS_MAX || is_late || page.children.len() == level.children_max() {
             page.next = Some(Key(start));
             return Ok(page);
@@ -248,16 +249,16 @@ pub(crate) struct Counted {
 ///
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn count(store: &Store, counted: &Counted) -> Result<Vec<i64>, StoreError> {
-    if counted.prefixes.len() > COUNTS_MAX {
-        return Err(StoreError::BadRequest("these are too many prefixes"));
+pub(crate) async fn count(store: &Store, query: &Counted) -> Result<Vec<i64>, StoreError> {
+    if query.prefixes.len() > COUNTS_MAX {
+        return Err(StoreError::BadRequest("too many prefixes in one request"));
     }
     let mut counts = Vec::new();
-    for Key(prefix) in &counted.prefixes {
+    for Key(prefix) in &query.prefixes {
         let request = pb::RangeRequest {
             key: prefix_start(prefix),
             range_end: prefix_end(prefix),
-            revision: counted.revision,
+            revision: query.revision,
             serializable: true,
             count_only: true,
             ..Default::default()

@@ -98,9 +98,9 @@ async fn ids(store: &Store) -> Result<Vec<i64>, StoreError> {
 pub(crate) async fn leases(store: &Store) -> Result<Leases, StoreError> {
     require_leader(store).await?;
     let ids = ids(store).await?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut leases = Leases { count: ids.len(), asked: 0, soonest: Vec::new() };
-    for id in ids.into_iter().take(QUERIED_MAX).take_while(|_| began.elapsed() < TIME_BUDGET) {
+    for id in ids.into_iter().take(QUERIED_MAX).take_while(|_| started_at.elapsed() < TIME_BUDGET) {
         leases.soonest.extend(time_to_live(store, id, false).await?.map(|(lease, _)| lease));
         leases.asked += 1;
     }
@@ -118,7 +118,9 @@ pub(crate) struct Named {
 impl Named {
     fn id(&self) -> Result<i64, StoreError> {
         let id = u64::from_str_radix(&self.id, 16).map(u64::cast_signed);
-        id.map_err(|_| StoreError::BadRequest("the id of a lease has up to 16 hexadecimal digits"))
+        id.map_err(|_| {
+            StoreError::BadRequest("a lease ID must consist of up to 16 hexadecimal digits")
+        })
     }
 }
 
@@ -136,10 +138,10 @@ pub(crate) struct LeaseKeys {
 ///
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn lease(store: &Store, named: &Named) -> Result<Option<LeaseKeys>, StoreError> {
+pub(crate) async fn lease(store: &Store, request: &Named) -> Result<Option<LeaseKeys>, StoreError> {
     require_leader(store).await?;
-    let (found, is_counted) = match time_to_live(store, named.id()?, true).await {
-        Err(StoreError::TooLarge) => (time_to_live(store, named.id()?, false).await?, false),
+    let (found, is_counted) = match time_to_live(store, request.id()?, true).await {
+        Err(StoreError::TooLarge) => (time_to_live(store, request.id()?, false).await?, false),
         found => (found?, true),
     };
     Ok(found.map(|(lease, mut keys)| {
@@ -151,9 +153,9 @@ pub(crate) async fn lease(store: &Store, named: &Named) -> Result<Option<LeaseKe
 
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn revoke(store: &Store, named: &Named) -> Result<(), StoreError> {
+pub(crate) async fn revoke(store: &Store, target: &Named) -> Result<(), StoreError> {
     require_leader(store).await?;
-    let request = pb::LeaseRevokeRequest { id: named.id()? };
+    let request = pb::LeaseRevokeRequest { id: target.id()? };
     let call = |channel: Channel| async move { channel.lease().lease_revoke(request).await };
     store.write(call).await.map(drop)
 }
@@ -190,19 +192,19 @@ struct Waiter {
 
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreError> {
+pub(crate) async fn locks(store: &Store, request: Wanted) -> Result<Locks, StoreError> {
     require_leader(store).await?;
-    let (names, mut is_cut) = match wanted.name {
+    let (names, mut is_truncated) = match request.name {
         Some(Key(name)) => ([[PYTHON_PREFIX, &name].concat().into(), name].into(), false),
         None => lock_names(store).await?,
     };
     let mut locks = Vec::new();
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut denied = 0;
     let reads = 2 * names.len();
     for name in names {
-        if locks.len() >= LOCKS_MAX || began.elapsed() > 2 * TIME_BUDGET {
-            is_cut = true;
+        if locks.len() >= LOCKS_MAX || started_at.elapsed() > 2 * TIME_BUDGET {
+            is_truncated = true;
             break;
         }
         for found in [single_key_lock(store, name.clone()).await, queued_lock(store, name).await] {
@@ -216,16 +218,16 @@ pub(crate) async fn locks(store: &Store, wanted: Wanted) -> Result<Locks, StoreE
     if denied > 0 && denied == reads {
         return Err(StoreError::Denied);
     }
-    Ok(Locks { is_cut: is_cut || (denied > 0 && locks.is_empty()), locks })
+    Ok(Locks { is_cut: is_truncated || (denied > 0 && locks.is_empty()), locks })
 }
 
 /// Returns the names of the locks found, and whether any leases were skipped.
 async fn lock_names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError> {
     let ids = ids(store).await?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut names = BTreeSet::new();
-    let mut asked = 0;
-    for id in ids.iter().take(QUERIED_MAX).take_while(|_| began.elapsed() < TIME_BUDGET) {
+    let mut queried = 0;
+    for id in ids.iter().take(QUERIED_MAX).take_while(|_| started_at.elapsed() < TIME_BUDGET) {
         let keys = match time_to_live(store, *id, true).await {
             Err(StoreError::Denied | StoreError::TooLarge) => continue,
             found => found?.map(|(_, keys)| keys).unwrap_or_default(),
@@ -235,9 +237,9 @@ async fn lock_names(store: &Store) -> Result<(BTreeSet<Bytes>, bool), StoreError
         let found = keys.iter().filter_map(name).take(LOCKS_MAX + 1);
         // Copy the name so that it does not keep the whole response in memory.
         names.extend(found.map(|name| Bytes::copy_from_slice(&name)));
-        asked += 1;
+        queried += 1;
     }
-    Ok((names, asked < ids.len()))
+    Ok((names, queried < ids.len()))
 }
 
 /// Reads `key` as a single-key lock. Returns `None` if it is missing, has no lease, or is a lock queue entry.
@@ -268,20 +270,20 @@ async fn queued_lock(store: &Store, name: Bytes) -> Result<Option<Lock>, StoreEr
     let sort_order = SortOrder::Ascend.into();
     let oldest = pb::RangeRequest { limit: QUEUE_MAX, sort_target, sort_order, ..all };
     let response = store.range_with_limit(oldest, RESPONSE_BYTES_MAX).await?;
-    let is_of_client = |kv: &KeyValue| lock_name(&kv.key, kv.lease).is_some();
-    if !response.kvs.iter().any(is_of_client) {
+    let is_client_key = |kv: &KeyValue| lock_name(&kv.key, kv.lease).is_some();
+    if !response.kvs.iter().any(is_client_key) {
         return Ok(None);
     }
     let mut queue = Vec::new();
     for kv in &response.kvs {
         // Any other key under the prefix also blocks the lock, but its value is not shown, because it is not an
         // election candidate's value.
-        let shown = if is_of_client(kv) { kv.value.len().min(VALUE_BYTES_MAX) } else { 0 };
+        let value_length = if is_client_key(kv) { kv.value.len().min(VALUE_BYTES_MAX) } else { 0 };
         let lease = if kv.lease == 0 { None } else { time_to_live(store, kv.lease, false).await? };
         queue.push(Waiter {
             key: Key(Bytes::copy_from_slice(&kv.key)),
             create_revision: kv.create_revision,
-            value: Key(Bytes::copy_from_slice(&kv.value[..shown])),
+            value: Key(Bytes::copy_from_slice(&kv.value[..value_length])),
             lease: lease.map(|(lease, _)| lease),
         });
     }

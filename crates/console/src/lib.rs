@@ -114,9 +114,9 @@ async fn serve(
     );
     let refused = |error: StoreError| ConsoleError::Cluster(error.to_string());
     store.channel().await.map_err(refused)?;
-    if let Some(place) = backup.clone() {
+    if let Some(location) = backup.clone() {
         let cluster = cluster::id(&store).await.map_err(refused)?;
-        let opened = Backup::open(place, encryption.clone(), cluster).await;
+        let opened = Backup::open(location, encryption.clone(), cluster).await;
         store.backup = Some(opened.map_err(|error| ConsoleError::Backup(error.to_string()))?);
     }
 

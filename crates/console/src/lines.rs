@@ -18,11 +18,11 @@ pub fn differing_lines(old: &[u8], new: &[u8]) -> Vec<String> {
     let mut old_view = shown(old, None);
     let mut new_view = shown(new, None);
     if old_view.format != new_view.format {
-        let both = [Format::Text, Format::Hex]
+        let formats = [Format::Text, Format::Hex]
             .into_iter()
             .find(|format| old_view.formats.contains(format) && new_view.formats.contains(format));
-        old_view = shown(old, both);
-        new_view = shown(new, both);
+        old_view = shown(old, formats);
+        new_view = shown(new, formats);
     }
     let lines = difference(&old_view.text, &new_view.text).lines.into_iter();
     let line = |mark, text| match mark {

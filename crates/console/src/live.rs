@@ -96,7 +96,7 @@ fn line(response: Result<pb::WatchResponse, Status>, is_new: bool) -> Bytes {
             }
         }
     };
-    let mut line = serde_json::to_vec(&changes).expect("all its parts have a form in JSON");
+    let mut line = serde_json::to_vec(&changes).expect("all fields are serializable as JSON");
     line.push(b'\n');
     line.into()
 }

@@ -86,8 +86,8 @@ impl Scan {
             }
         };
         let bytes: usize = response.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        let fitting = (PAGE_BYTES * response.kvs.len() / bytes.max(1)) as i64;
-        let limit = fitting.clamp(1, limit_max.min(8 * request.limit));
+        let keys_per_page = (PAGE_BYTES * response.kvs.len() / bytes.max(1)) as i64;
+        let limit = keys_per_page.clamp(1, limit_max.min(8 * request.limit));
         let last = response.kvs.last().filter(|_| response.more);
         let next = last.map(|last| Cursor { key: Key(next_key(&last.key)), limit });
         Ok(Page { left: response.count - response.kvs.len() as i64, kvs: response.kvs, next })

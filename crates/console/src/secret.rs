@@ -42,13 +42,13 @@ pub(crate) fn has_kind(value: &[u8]) -> bool {
         rest.is_some_and(|rest| rest.trim_ascii_start().starts_with(br#""Secret""#))
     };
     let lines = || value.split(|byte| *byte == b'\n');
-    let has = |kind: &[u8]| lines().any(|line| yaml_kind(line) == Some(kind));
+    let has_kind = |kind: &[u8]| lines().any(|line| yaml_kind(line) == Some(kind));
     let is_item = |line: &[u8]| line.get(2..).and_then(yaml_kind) == Some(b"Secret");
     find(value, b"\x02v1\x12\x06Secret").is_some()
         || find_iter(value, JSON_FIELD).any(is_in_json)
-        || has(b"Secret")
-        || has(b"SecretList")
-        || has(b"List") && lines().any(is_item)
+        || has_kind(b"Secret")
+        || has_kind(b"SecretList")
+        || has_kind(b"List") && lines().any(is_item)
 }
 
 /// Returns the value of a `kind:` line, without quotes or comments.

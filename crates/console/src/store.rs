@@ -10,7 +10,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etched_client::{Channel, Client, Error};
+use etched_client::{Channel, Client, Error, NoResponse};
 use etched_proto::etcdserverpb as pb;
 use etched_status::{Observer, Shell};
 use tokio::sync::{Mutex, Notify};
@@ -84,8 +84,8 @@ impl Store {
 
     /// Returns the configured user name, falling back to the client certificate's common name.
     pub(crate) fn user_name(&self) -> Option<String> {
-        let of_certificate = Some(&*self.common_name).filter(|name| !name.is_empty());
-        self.client.user_name().or(of_certificate).map(str::to_owned)
+        let certificate_user = Some(&*self.common_name).filter(|name| !name.is_empty());
+        self.client.user_name().or(certificate_user).map(str::to_owned)
     }
 
     pub(crate) fn endpoint_names(&self) -> Vec<&str> {
@@ -154,7 +154,7 @@ impl Store {
             let status = match response {
                 Some(Ok(response)) => return Ok(response.into_inner()),
                 Some(Err(status)) => status,
-                None => Status::unavailable("no answer"),
+                None => NoResponse.into(),
             };
             if is_connection_lost(&status) || is_unauthenticated(&status) {
                 self.drop_channel(number, is_connection_lost(&status)).await;

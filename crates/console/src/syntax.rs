@@ -9,7 +9,7 @@ const YAML_BYTES_MAX: usize = 2 << 20;
 /// Checks that a text is a JSON object or list.
 fn check_json(text: &str) -> Result<(), String> {
     serde_json::from_str::<IgnoredAny>(text).map_err(|error| error.to_string())?;
-    if looks_like_json(text) { Ok(()) } else { Err("it is no object and no list".to_owned()) }
+    if looks_like_json(text) { Ok(()) } else { Err("expected an object or an array".to_owned()) }
 }
 
 fn looks_like_json(text: &str) -> bool {
@@ -25,7 +25,7 @@ fn check_yaml(text: &str) -> Result<(), String> {
             event.map_err(|error| format!("{} at line {}", error.info(), error.marker().line()))?;
         has_structure |= matches!(event, Event::MappingStart(..) | Event::SequenceStart(..));
     }
-    if has_structure { Ok(()) } else { Err("it is no mapping and no list".to_owned()) }
+    if has_structure { Ok(()) } else { Err("expected a mapping or a sequence".to_owned()) }
 }
 
 pub(crate) fn is_yaml(text: &str) -> bool {

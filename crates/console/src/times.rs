@@ -29,7 +29,7 @@ pub(crate) struct RevisionAtTime {
 }
 
 fn backup(store: &Store) -> Result<&Backup, StoreError> {
-    let text = "the cluster does not store when a change was made. To go to a time, start the console with --backup";
+    let text = "the cluster does not record the time of a change. To browse by time, start the console with --backup";
     store.backup.as_ref().ok_or(StoreError::BadRequest(text))
 }
 
@@ -75,7 +75,7 @@ pub(crate) async fn times(
 ) -> Result<BTreeMap<i64, Millis>, StoreError> {
     let mut revisions = request.revisions;
     if revisions.len() > REVISIONS_MAX {
-        return Err(StoreError::BadRequest("these are too many revisions"));
+        return Err(StoreError::BadRequest("too many revisions in one request"));
     }
     revisions.retain(|revision| *revision > 0);
     revisions.sort_unstable();
@@ -94,9 +94,11 @@ pub(crate) async fn times(
                 changes => changes?,
             };
             while let Some(part) = changes.next().await? {
-                let seen = part.changes.iter().map(|change| (change.revision.main, change.time));
-                times
-                    .extend(seen.filter(|(revision, _)| revisions.binary_search(revision).is_ok()));
+                let change_times =
+                    part.changes.iter().map(|change| (change.revision.main, change.time));
+                times.extend(
+                    change_times.filter(|(revision, _)| revisions.binary_search(revision).is_ok()),
+                );
                 if !part.changes.is_empty() {
                     break;
                 }

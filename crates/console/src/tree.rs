@@ -229,7 +229,7 @@ fn write_delimited<'t, 'a: 't>(
 
 /// Quotes `text` as a JSON string, which is also valid YAML.
 fn quoted(text: &str) -> String {
-    serde_json::to_string(text).expect("a text is always valid JSON")
+    serde_json::to_string(text).expect("a string is always serializable as JSON")
 }
 
 /// Writes a multi-line string as a block scalar. Other strings are quoted if necessary.

@@ -61,7 +61,7 @@ pub(crate) async fn undelete(
     write: bool,
 ) -> Result<Undeleted, StoreError> {
     if scan.revision <= 0 || write && *shown <= 0 {
-        return Err(StoreError::BadRequest("this is no revision"));
+        return Err(StoreError::BadRequest("the revision must be a positive number"));
     }
     require_leader(store).await?;
     let now = pb::RangeRequest {
@@ -74,13 +74,13 @@ pub(crate) async fn undelete(
         shown => shown,
     };
     let page = scan.page(store, true).await?;
-    let present = existing_keys(store, &page.kvs, shown).await?;
-    let mut done = Undeleted { shown, left: page.left, next: page.next, ..Undeleted::default() };
+    let existing = existing_keys(store, &page.kvs, shown).await?;
+    let mut result = Undeleted { shown, left: page.left, next: page.next, ..Undeleted::default() };
     let mut missing = Vec::new();
     let mut leases = BTreeMap::from([(0, true)]);
     for kv in page.kvs {
-        if present.contains(&kv.key) {
-            done.existing += 1;
+        if existing.contains(&kv.key) {
+            result.existing += 1;
             continue;
         }
         if let Entry::Vacant(unknown) = leases.entry(kv.lease) {
@@ -88,14 +88,14 @@ pub(crate) async fn undelete(
         }
         // Do not restore locks, because the former holder would not know that it holds the lock again.
         let is_lock = may_be_lock(&kv);
-        if leases[&kv.lease] && !is_lock { missing.push(kv) } else { done.without_lease += 1 }
+        if leases[&kv.lease] && !is_lock { missing.push(kv) } else { result.without_lease += 1 }
     }
     if write {
-        create_all(store, &missing, &mut done).await?;
+        create_all(store, &missing, &mut result).await?;
     } else {
-        done.keys = missing.into_iter().map(|kv| Key(kv.key)).collect();
+        result.keys = missing.into_iter().map(|kv| Key(kv.key)).collect();
     }
-    Ok(done)
+    Ok(result)
 }
 
 /// Returns the subset of these keys that exists at a revision.
@@ -123,8 +123,8 @@ async fn existing_keys(
         })?;
         let end = response.kvs.last().filter(|_| response.more);
         let read = end.map_or(rest.len(), |end| rest.partition_point(|kv| kv.key <= end.key));
-        let is_there = |key: &Bytes| response.kvs.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
-        found.extend(rest[..read].iter().map(|kv| kv.key.clone()).filter(is_there));
+        let exists = |key: &Bytes| response.kvs.binary_search_by(|kv| kv.key.cmp(key)).is_ok();
+        found.extend(rest[..read].iter().map(|kv| kv.key.clone()).filter(exists));
         rest = &rest[read..];
     }
     Ok(found)
@@ -133,7 +133,7 @@ async fn existing_keys(
 async fn create_all(
     store: &Store,
     mut kvs: &[KeyValue],
-    done: &mut Undeleted,
+    result: &mut Undeleted,
 ) -> Result<(), StoreError> {
     let mut batch_size = PUTS_MAX;
     while !kvs.is_empty() {
@@ -145,15 +145,15 @@ async fn create_all(
         let (batch, rest) =
             kvs.split_at(kvs.iter().take(batch_size).take_while(fits).count().max(1));
         match create(store, batch).await {
-            Ok(()) => done.keys.extend(batch.iter().map(|kv| Key(kv.key.clone()))),
+            Ok(()) => result.keys.extend(batch.iter().map(|kv| Key(kv.key.clone()))),
             Err(StoreError::Conflict | StoreError::TooLarge | StoreError::NoLease)
                 if batch.len() > 1 =>
             {
                 batch_size = batch.len() / 2;
                 continue;
             }
-            Err(StoreError::Conflict) => done.existing += 1,
-            Err(StoreError::NoLease) => done.without_lease += 1,
+            Err(StoreError::Conflict) => result.existing += 1,
+            Err(StoreError::NoLease) => result.without_lease += 1,
             Err(error) => return Err(error),
         }
         kvs = rest;

@@ -43,9 +43,9 @@ fn lease(kv: &KeyValue) -> String {
 /// [`StoreError`].
 pub(crate) async fn show(
     store: &Store,
-    wanted: &Wanted,
+    request: &Wanted,
 ) -> Result<Option<ValueResponse>, StoreError> {
-    let kv = store.get(&wanted.key.0, wanted.revision).await?;
+    let kv = store.get(&request.key.0, request.revision).await?;
     Ok(kv.map(|kv| ValueResponse {
         create_revision: kv.create_revision,
         mod_revision: kv.mod_revision,
@@ -53,7 +53,7 @@ pub(crate) async fn show(
         bytes: kv.value.len(),
         lease: lease(&kv),
         change: last_change(&kv.value),
-        view: view(&kv.value, wanted.format, wanted.extent.for_key(&kv.key)),
+        view: view(&kv.value, request.format, request.extent.for_key(&kv.key)),
     }))
 }
 
@@ -73,10 +73,10 @@ pub(crate) struct Compared {
 ///
 /// # Errors
 /// [`StoreError`].
-pub(crate) async fn compare(store: &Store, compared: &Compared) -> Result<Difference, StoreError> {
-    let new = value(store, &compared.key.0, compared.to).await?;
-    let old = value(store, &compared.key.0, compared.from).await?;
-    let extent = Extent { masked: compared.masked, ..Extent::default() }.for_key(&compared.key.0);
+pub(crate) async fn compare(store: &Store, request: &Compared) -> Result<Difference, StoreError> {
+    let new = value(store, &request.key.0, request.to).await?;
+    let old = value(store, &request.key.0, request.from).await?;
+    let extent = Extent { masked: request.masked, ..Extent::default() }.for_key(&request.key.0);
     Ok(difference_of_values(old.as_deref(), new.as_deref(), extent))
 }
 

@@ -94,7 +94,7 @@ impl<'a> Content<'a> {
             let description = if object.is_known {
                 "Kubernetes object"
             } else {
-                "Kubernetes object of an unknown type: fields have numbers"
+                "Kubernetes object of an unknown type: fields are shown by number"
             };
             return Self::Tree { tree: object.tree, description, is_text: false };
         }
@@ -183,8 +183,8 @@ pub(crate) fn view(stored: &[u8], format: Option<Format>, extent: Extent) -> Vie
         (Format::Json, Content::Tree { tree, .. }) => (tree.to_json(), false),
         (Format::Yaml, Content::Tree { tree, .. }) => (tree.to_yaml(), false),
         (Format::Hex, _) => {
-            let shown = if extent.whole { stored.len() } else { stored.len().min(HEX_BYTES_MAX) };
-            (hex(&stored[..shown]), shown < stored.len())
+            let length = if extent.whole { stored.len() } else { stored.len().min(HEX_BYTES_MAX) };
+            (hex(&stored[..length]), length < stored.len())
         }
         _ => (String::from_utf8_lossy(value).into_owned(), false),
     };
@@ -238,8 +238,9 @@ fn hex(bytes: &[u8]) -> String {
             };
         }
         out.push_str("  ");
-        let shown = |byte: &u8| if matches!(byte, b' '..=b'~') { char::from(*byte) } else { '.' };
-        out.extend(chunk.iter().map(shown));
+        let to_printable =
+            |byte: &u8| if matches!(byte, b' '..=b'~') { char::from(*byte) } else { '.' };
+        out.extend(chunk.iter().map(to_printable));
         out.push('\n');
     }
     out
@@ -249,27 +250,33 @@ fn hex(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn shown(value: &[u8], format: Option<Format>) -> (Format, String) {
+    fn rendered_as(value: &[u8], format: Option<Format>) -> (Format, String) {
         let view = view(value, format, Extent::default());
         (view.format, view.text)
     }
 
     #[test]
     fn a_value_is_shown_as_what_it_is() {
-        assert_eq!(shown(b"{\"a\":1}", None), (Format::Json, "{\n  \"a\": 1\n}\n".to_owned()));
-        assert_eq!(shown(b"{\"a\":1}", Some(Format::Yaml)).1, "a: 1\n");
-        assert_eq!(shown(b"{\"a\":", None), (Format::Text, "{\"a\":".to_owned()));
-        assert_eq!(shown("при".as_bytes(), Some(Format::Yaml)), (Format::Text, "при".to_owned()));
+        assert_eq!(
+            rendered_as(b"{\"a\":1}", None),
+            (Format::Json, "{\n  \"a\": 1\n}\n".to_owned())
+        );
+        assert_eq!(rendered_as(b"{\"a\":1}", Some(Format::Yaml)).1, "a: 1\n");
+        assert_eq!(rendered_as(b"{\"a\":", None), (Format::Text, "{\"a\":".to_owned()));
+        assert_eq!(
+            rendered_as("при".as_bytes(), Some(Format::Yaml)),
+            (Format::Text, "при".to_owned())
+        );
         let line = "00000000  00 ff 41                                          ..A\n";
-        assert_eq!(shown(b"\0\xffA", None), (Format::Hex, line.to_owned()));
+        assert_eq!(rendered_as(b"\0\xffA", None), (Format::Hex, line.to_owned()));
         assert_eq!(view(b"k8s:enc:aescbc:v1:x", None, Extent::default()).formats, [Format::Hex]);
     }
 
     #[test]
     fn a_long_value_is_cut_until_all_of_it_is_wanted() {
         let value = "é".repeat(1 << 20);
-        let short = view(value.as_bytes(), None, Extent::default());
-        assert!(short.is_cut && !short.is_exact && short.text.len() == TEXT_BYTES_MAX);
+        let truncated = view(value.as_bytes(), None, Extent::default());
+        assert!(truncated.is_cut && !truncated.is_exact && truncated.text.len() == TEXT_BYTES_MAX);
         let whole = view(value.as_bytes(), None, Extent { whole: true, ..Extent::default() });
         assert!(!whole.is_cut && whole.is_exact && whole.text == value);
     }
@@ -279,16 +286,19 @@ mod tests {
         let value = format!("{}{}1{}", "[".repeat(120), "1,".repeat(100_000), "]".repeat(120));
         for format in [Format::Json, Format::Yaml] {
             let whole = Extent { whole: true, ..Extent::default() };
-            let shown = view(value.as_bytes(), Some(format), whole);
-            assert!(shown.is_cut && shown.text.len() == OUTPUT_BYTES_MAX);
+            let rendered = view(value.as_bytes(), Some(format), whole);
+            assert!(rendered.is_cut && rendered.text.len() == OUTPUT_BYTES_MAX);
         }
     }
 
     #[test]
     fn a_custom_resource_is_yaml_and_json_with_very_many_items_is_text() {
         let resource = br#"{"apiVersion":"v1","kind":"Widget"}"#;
-        assert_eq!(shown(resource, None).1, "apiVersion: v1\nkind: Widget\n");
-        assert_eq!(shown(format!("[{}1]", "1,".repeat(500_000)).as_bytes(), None).0, Format::Text);
+        assert_eq!(rendered_as(resource, None).1, "apiVersion: v1\nkind: Widget\n");
+        assert_eq!(
+            rendered_as(format!("[{}1]", "1,".repeat(500_000)).as_bytes(), None).0,
+            Format::Text
+        );
     }
 
     #[test]

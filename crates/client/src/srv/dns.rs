@@ -42,17 +42,17 @@ pub struct DnsDiscovery {
 ///
 /// # Errors
 /// No member was found. The message matches etcd's.
-pub fn find_members(wanted: &DnsDiscovery) -> Result<Vec<String>, String> {
+pub fn find_members(discovery: &DnsDiscovery) -> Result<Vec<String>, String> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_io().enable_time().build().map_err(|error| error.to_string())?;
     runtime.block_on(async {
-        SrvLookup::new(wanted, &NameServers::from_system_config()).await?.members()
+        SrvLookup::new(discovery, &NameServers::from_system_config()).await?.members()
     })
 }
 
 /// The results of the SRV and address lookups.
 struct SrvLookup<'a> {
-    wanted: &'a DnsDiscovery,
+    discovery: &'a DnsDiscovery,
     /// For each entry of [`SERVICES`], the host and port of each record, or the lookup error.
     records: [Result<Vec<(String, u16)>, String>; 2],
     /// Addresses of all hosts in the records and in the URLs of this member.
@@ -62,18 +62,18 @@ struct SrvLookup<'a> {
 type Addresses = BTreeMap<String, Result<Vec<IpAddr>, String>>;
 
 impl<'a> SrvLookup<'a> {
-    async fn new(wanted: &'a DnsDiscovery, names: &NameServers) -> Result<Self, String> {
-        let [tls, plain] = SERVICES.map(|(_, service)| names.records(wanted.service(service)));
+    async fn new(discovery: &'a DnsDiscovery, names: &NameServers) -> Result<Self, String> {
+        let [tls, plain] = SERVICES.map(|(_, service)| names.records(discovery.service(service)));
         let (tls, plain) = tokio::join!(tls, plain);
         let records = [tls, plain];
-        let own = wanted.peer_urls.iter().filter_map(|url| host_and_port(url));
-        let own = own.map(|(host, _)| (host.to_owned(), host.to_owned()));
+        let own_hosts = discovery.peer_urls.iter().filter_map(|url| host_and_port(url));
+        let own_hosts = own_hosts.map(|(host, _)| (host.to_owned(), host.to_owned()));
         // The trailing dot makes the name absolute, so the search list does not apply.
-        let listed = records.iter().flatten().flatten();
-        let listed = listed.map(|(host, _)| (host.clone(), format!("{host}.")));
-        let hosts = own.chain(listed).collect();
+        let record_hosts = records.iter().flatten().flatten();
+        let record_hosts = record_hosts.map(|(host, _)| (host.clone(), format!("{host}.")));
+        let hosts = own_hosts.chain(record_hosts).collect();
         let addresses = names.addresses(hosts).await;
-        let search = Self { wanted, records, addresses };
+        let search = Self { discovery, records, addresses };
         match search.resolution_error() {
             // etcd repeats the error once per service.
             Some(reason) => Err(format!("{reason}\n{reason}")),
@@ -83,7 +83,7 @@ impl<'a> SrvLookup<'a> {
 
     /// Returns the lookup error for an advertised URL that matches no SRV record and whose host does not resolve.
     fn resolution_error(&self) -> Option<&String> {
-        let own = self.wanted.peer_urls.iter().filter_map(|url| host_and_port(url));
+        let own = self.discovery.peer_urls.iter().filter_map(|url| host_and_port(url));
         let mut unlisted = own.filter(|&(own, own_port)| {
             let mut records = self.records.iter().flatten().flatten();
             !records.any(|(host, port)| host.eq_ignore_ascii_case(own) && *port == own_port)
@@ -99,15 +99,15 @@ impl<'a> SrvLookup<'a> {
             let found = records
                 .clone()
                 .and_then(|records| self.service_members(scheme, service, &records, &mut number));
-            let name = self.wanted.service_name(service);
+            let name = self.discovery.service_name(service);
             let found = found
                 .map_err(|error| format!("error querying DNS SRV records for _{name} {error}"));
             tracing::info!(
                 "service-scheme" = scheme,
                 "service-name" = name,
-                "server-name" = self.wanted.name,
-                "discovery-srv" = self.wanted.domain,
-                "advertise-peer-urls" = ?self.wanted.peer_urls,
+                "server-name" = self.discovery.name,
+                "discovery-srv" = self.discovery.domain,
+                "advertise-peer-urls" = ?self.discovery.peer_urls,
                 "found-cluster" = ?found.as_deref().unwrap_or_default(),
                 error = found.as_ref().err(),
                 "get cluster for {service} SRV"
@@ -140,7 +140,7 @@ impl<'a> SrvLookup<'a> {
         let mut last_error = None;
         for (host, port) in records {
             if let Some(Err(error)) = self.addresses.get(host)
-                && self.wanted.joins
+                && self.discovery.joins
             {
                 last_error = Some(error.clone());
                 continue;
@@ -148,13 +148,13 @@ impl<'a> SrvLookup<'a> {
             let url = format!("{scheme}://{host}:{port}");
             match self.own_url(host, *port) {
                 Some(own) if !own.starts_with(&format!("{scheme}:")) => {
-                    let name = self.wanted.service_name(service);
+                    let name = self.discovery.service_name(service);
                     last_error = Some(format!(
                         "bootstrap at {url} from DNS for {name} has scheme mismatch with expected peer {own}"
                     ));
                 }
-                Some(_) => members.push(format!("{}={url}", self.wanted.name)),
-                None => members.push(format!("{}={url}", self.wanted.next_number(number))),
+                Some(_) => members.push(format!("{}={url}", self.discovery.name)),
+                None => members.push(format!("{}={url}", self.discovery.next_number(number))),
             }
         }
         match last_error {
@@ -166,14 +166,14 @@ impl<'a> SrvLookup<'a> {
     /// The advertised URL that matches this host and port.
     fn own_url(&self, host: &str, port: u16) -> Option<&String> {
         let addresses = |host: &str| self.addresses.get(host)?.as_ref().ok();
-        self.wanted.peer_urls.iter().find(|url| {
-            let Some((own, own_port)) = host_and_port(url) else { return false };
+        self.discovery.peer_urls.iter().find(|url| {
+            let Some((own_host, own_port)) = host_and_port(url) else { return false };
             let is_same = || {
                 let theirs = addresses(host)?;
-                let ours = addresses(own)?;
+                let ours = addresses(own_host)?;
                 Some(theirs.iter().any(|address| ours.contains(address)))
             };
-            own_port == port && (own.eq_ignore_ascii_case(host) || is_same().unwrap_or(false))
+            own_port == port && (own_host.eq_ignore_ascii_case(host) || is_same().unwrap_or(false))
         })
     }
 }
@@ -192,8 +192,8 @@ impl DnsDiscovery {
 
     /// Returns the next numeric placeholder name, skipping a number that equals the local member's name.
     fn next_number(&self, number: &mut u32) -> String {
-        let taken = number.to_string() == self.name;
-        let next = *number + u32::from(taken);
+        let is_taken = number.to_string() == self.name;
+        let next = *number + u32::from(is_taken);
         *number = next + 1;
         next.to_string()
     }
@@ -299,9 +299,9 @@ mod tests {
         }
     }
 
-    /// Returns the members that `wanted` discovers. `known` gives the last byte of each resolvable host's address.
-    fn found(
-        wanted: &DnsDiscovery,
+    /// Returns the members that `discovery` finds. `known` gives the last byte of each resolvable host's address.
+    fn discovered_members(
+        discovery: &DnsDiscovery,
         tls: &[&str],
         plain: &[&str],
         known: &[(&str, u8)],
@@ -314,29 +314,29 @@ mod tests {
             addresses.insert((*host).to_owned(), Ok(vec![IpAddr::from([10, 0, 0, *last])]));
         }
         let records = [tls, plain].map(|hosts| Ok(hosts.iter().map(authority).collect()));
-        SrvLookup { wanted, records, addresses }.members().unwrap_or_default()
+        SrvLookup { discovery, records, addresses }.members().unwrap_or_default()
     }
 
     #[test]
     fn a_member_finds_itself_by_its_url_or_by_the_address() {
         let by_url = member("a", "http://A.d:2380");
         assert_eq!(
-            found(&by_url, &[], &["b.d", "a.d"], &[]),
+            discovered_members(&by_url, &[], &["b.d", "a.d"], &[]),
             ["0=http://b.d:2380", "a=http://a.d:2380"]
         );
         let by_address = member("a", "http://10.0.0.7:2380");
         let known = [("10.0.0.7", 7), ("a.d", 7), ("b.d", 8)];
-        let both = ["a=http://a.d:2380", "0=http://b.d:2380"];
-        assert_eq!(found(&by_address, &[], &["a.d", "b.d"], &known), both);
+        let both_members = ["a=http://a.d:2380", "0=http://b.d:2380"];
+        assert_eq!(discovered_members(&by_address, &[], &["a.d", "b.d"], &known), both_members);
     }
 
     #[test]
     fn only_a_new_cluster_has_members_without_an_address() {
         let new = member("a", "http://a.d:2380");
         let known = [("a.d", 7)];
-        assert_eq!(found(&new, &[], &["a.d", "b.d"], &known).len(), 2);
+        assert_eq!(discovered_members(&new, &[], &["a.d", "b.d"], &known).len(), 2);
         let joins = DnsDiscovery { joins: true, ..new };
-        assert_eq!(found(&joins, &[], &["a.d", "b.d"], &known), ["a=http://a.d:2380"]);
+        assert_eq!(discovered_members(&joins, &[], &["a.d", "b.d"], &known), ["a=http://a.d:2380"]);
     }
 
     #[test]
@@ -344,12 +344,12 @@ mod tests {
         let zero = member("0", "http://a.d:2380");
         let names =
             ["1=https://b.d:2380", "2=https://c.d:2380", "0=http://a.d:2380", "3=http://e.d:2380"];
-        assert_eq!(found(&zero, &["b.d", "c.d"], &["a.d", "e.d"], &[]), names);
+        assert_eq!(discovered_members(&zero, &["b.d", "c.d"], &["a.d", "e.d"], &[]), names);
     }
 
     #[test]
     fn a_record_with_another_scheme_is_not_this_member() {
         let plain = member("a", "http://a.d:2380");
-        assert_eq!(found(&plain, &["a.d", "b.d"], &[], &[]), ["0=https://b.d:2380"]);
+        assert_eq!(discovered_members(&plain, &["a.d", "b.d"], &[], &[]), ["0=https://b.d:2380"]);
     }
 }

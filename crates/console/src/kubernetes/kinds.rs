@@ -78,19 +78,20 @@ impl Kinds {
                 }
                 ["T"] => kinds.types.push(Vec::new()),
                 [number, name, shape] => {
-                    let fields = kinds.types.last_mut().expect("a field belongs to a type");
+                    let fields =
+                        kinds.types.last_mut().expect("each field line follows a type line");
                     fields.push(Field::parse(self::number(number), name, shape));
                 }
-                _ => unreachable!("the table has no such line: {line}"),
+                _ => unreachable!("invalid line in kinds.txt: {line}"),
             }
         }
-        kinds.schema = kinds.find("-", "JSONSchemaProps").expect("the table has the schema");
+        kinds.schema = kinds.find("-", "JSONSchemaProps").expect("kinds.txt defines the schema");
         kinds
     }
 }
 
 fn number<N: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> N {
-    text.parse().expect("the table has a number there")
+    text.parse().expect("kinds.txt has a valid number in this column")
 }
 
 impl Field {
@@ -108,8 +109,8 @@ impl Field {
 
 impl Shape {
     fn parse(text: &str) -> Self {
-        let (letter, rest) = text.split_at(1);
-        match letter {
+        let (type_code, rest) = text.split_at(1);
+        match type_code {
             "s" => Self::Text,
             "b" => Self::Bool,
             "i" => Self::Int,
@@ -129,7 +130,7 @@ impl Shape {
             "A" => Self::SchemaOrTexts,
             "[" => Self::List(Box::new(Self::parse(rest))),
             "{" => Self::Map(Box::new(Self::parse(rest))),
-            _ => unreachable!("the table has no such shape: {text}"),
+            _ => unreachable!("invalid field shape in kinds.txt: {text}"),
         }
     }
 }

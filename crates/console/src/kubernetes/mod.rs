@@ -43,15 +43,15 @@ pub(crate) fn decode(value: &[u8]) -> Option<Object<'_>> {
     let api_version = text(1);
     let kind = text(2);
     let raw = last(&envelope, 2)?.bytes()?;
-    let known = KINDS.find(api_version, kind);
-    let mut named = match known {
+    let schema = KINDS.find(api_version, kind);
+    let mut named_fields = match schema {
         Some(number) => message(raw, number, 0)?,
         None => decode_unknown_message(raw, 0)?,
     };
-    named.push(("apiVersion".into(), Tree::Text(api_version.into())));
-    named.push(("kind".into(), Tree::Text(kind.into())));
-    named.sort_by(|(a, _), (b, _)| a.cmp(b));
-    Some(Object { tree: Tree::Map(named), is_known: known.is_some() })
+    named_fields.push(("apiVersion".into(), Tree::Text(api_version.into())));
+    named_fields.push(("kind".into(), Tree::Text(kind.into())));
+    named_fields.sort_by(|(a, _), (b, _)| a.cmp(b));
+    Some(Object { tree: Tree::Map(named_fields), is_known: schema.is_some() })
 }
 
 /// Returns the last occurrence of a field, which overrides earlier ones.
@@ -67,22 +67,22 @@ fn message(bytes: &[u8], number: usize, depth: usize) -> Option<NamedFields<'_>>
         return None;
     }
     let wires = fields(bytes)?;
-    let mut named = Vec::new();
+    let mut named_fields = Vec::new();
     for field in &KINDS.types[number] {
         if let Shape::Inline(number) = field.shape {
             if let Some(wire) = last(&wires, field.number) {
-                named.extend(message(wire.bytes()?, number, depth + 1)?);
+                named_fields.extend(message(wire.bytes()?, number, depth + 1)?);
             }
         } else if let Some(tree) = value(&wires, field, depth)? {
-            named.push((field.name.into(), tree));
+            named_fields.push((field.name.into(), tree));
         }
     }
-    named.sort_by(|(a, _), (b, _)| a.cmp(b));
-    Some(named)
+    named_fields.sort_by(|(a, _), (b, _)| a.cmp(b));
+    Some(named_fields)
 }
 
 /// Returns a field's value, or `Some(None)` if JSON omits it. `None` means that the bytes are malformed.
-#[allow(clippy::option_option, reason = "damaged and left out are different things")]
+#[allow(clippy::option_option, reason = "distinguishes a damaged field from an omitted one")]
 fn value<'a>(wires: &WireFields<'a>, field: &Field, depth: usize) -> Option<Option<Tree<'a>>> {
     let mut all = wires.iter().filter(|(number, _)| *number == field.number).map(|(_, wire)| *wire);
     let tree = match &field.shape {
@@ -117,12 +117,12 @@ fn value<'a>(wires: &WireFields<'a>, field: &Field, depth: usize) -> Option<Opti
             | Shape::List(_)
             | Shape::Map(_)
     );
-    let is_left_out = !field.is_pointer
+    let is_omitted = !field.is_pointer
         && tree.is_zero()
         && (field.omit == Omit::Zero || field.omit == Omit::Empty && !is_message);
     // Go writes null for a list or map without items, because it reads one from protobuf as nil.
     let is_nil = matches!(field.shape, Shape::List(_) | Shape::Map(_)) && tree.is_zero();
-    Some((!is_left_out).then(|| if is_nil { Tree::null() } else { tree }))
+    Some((!is_omitted).then(|| if is_nil { Tree::null() } else { tree }))
 }
 
 fn decode_single<'a>(wire: WireValue<'a>, shape: &Shape, depth: usize) -> Option<Tree<'a>> {
@@ -246,11 +246,11 @@ fn decode_unknown_message(bytes: &[u8], depth: usize) -> Option<NamedFields<'_>>
     for (number, wire) in fields(bytes)? {
         by_number.entry(number).or_default().push(guess_value(wire, depth));
     }
-    let named = by_number.into_iter().map(|(number, mut values)| {
-        let only = if values.len() == 1 { values.pop() } else { None };
-        (number.to_string().into(), only.unwrap_or(Tree::List(values)))
+    let named_fields = by_number.into_iter().map(|(number, mut values)| {
+        let single = if values.len() == 1 { values.pop() } else { None };
+        (number.to_string().into(), single.unwrap_or(Tree::List(values)))
     });
-    Some(named.collect())
+    Some(named_fields.collect())
 }
 
 /// The wire format does not distinguish strings from messages, so bytes that look like text are treated as a string.

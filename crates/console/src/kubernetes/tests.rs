@@ -13,8 +13,8 @@ fn part(number: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
 }
 
 fn object(api_version: &str, kind: &str, raw: &[u8]) -> Vec<u8> {
-    let of_type = [part(1, api_version), part(2, kind)].concat();
-    [PREFIX, &part(1, of_type), &part(2, raw)].concat()
+    let type_meta = [part(1, api_version), part(2, kind)].concat();
+    [PREFIX, &part(1, type_meta), &part(2, raw)].concat()
 }
 
 fn yaml(value: &[u8]) -> Option<(String, bool)> {
@@ -64,10 +64,10 @@ fn damaged_and_deeply_nested_objects_are_no_objects() {
 
 #[test]
 fn fuzzed_values_are_shown_in_each_format() {
-    let named = part(1, [part(1, "a"), part(8, [8, 1]), part(11, part(1, "b"))].concat());
+    let metadata = part(1, [part(1, "a"), part(8, [8, 1]), part(11, part(1, "b"))].concat());
     let seeds = [
-        object("v1", "ConfigMap", &[&named[..], &part(2, part(2, "x\ny"))].concat()),
-        object("v1", "Pod", &[named, part(2, part(2, part(1, "web")))].concat()),
+        object("v1", "ConfigMap", &[&metadata[..], &part(2, part(2, "x\ny"))].concat()),
+        object("v1", "Pod", &[metadata, part(2, part(2, part(1, "web")))].concat()),
         object("example/v9", "New", &part(1, part(1, [0, 1]))),
         br#"{"apiVersion":"v1","metadata":{"managedFields":[{"manager":"a","time":"b"}]}}"#
             .to_vec(),
