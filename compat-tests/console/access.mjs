@@ -43,7 +43,7 @@ export const tests = {
     assert.equal(new URL(page.url()).hash, "#/keys");
     const late = await newPage();
     await late.goto(console.address);
-    await late.getByRole("alert").getByText("open the address that the console has printed").waitFor();
+    await late.getByRole("alert").getByText("open the address that the console printed").waitFor();
     await late.goto(await console.next());
     await late.getByRole("treeitem").first().waitFor();
     await late.close();
@@ -151,7 +151,7 @@ export const tests = {
       const tooWide = (parts) =>
         parts.filter((part) => part.scrollWidth > part.clientWidth).map((part) => part.localName);
       assert.deepEqual(await page.locator("body, main, .detail, dialog").evaluateAll(tooWide), [], view);
-      assert.ok(await page.getByText("may write").isVisible());
+      assert.ok(await page.getByText("writable").isVisible());
     });
     await show(page, "#/keys");
     await page.getByLabel("Prefix").fill(facts.settings);

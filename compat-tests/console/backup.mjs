@@ -156,15 +156,15 @@ const tests = {
     await at.fill(facts.beforeDeletion.slice(11, -1));
     await at.press("Enter");
     await row(page, "0000").waitFor();
-    await page.getByRole("button", { name: "Bring back deleted keys…" }).click();
+    await page.getByRole("button", { name: "Restore deleted keys…" }).click();
     const dialog = page.getByRole("dialog");
-    for (const text of ["1,499 keys will be created", "+ /app/many/0000", "stay as they are: 1.", "stay deleted: 1."])
+    for (const text of ["1,499 keys will be created", "+ /app/many/0000", "left unchanged: 1.", "stay deleted: 1."])
       await dialog.getByText(text).waitFor();
     assert.equal(await store.get("/app/many/0000"), undefined);
     await picture(page, "undelete");
     await store.put("/app/many/0700", "faster");
-    await dialog.getByRole("button", { name: "Bring back" }).click();
-    await page.getByText("1,498 keys came back").waitFor();
+    await dialog.getByRole("button", { name: "Restore" }).click();
+    await page.getByText("1,498 keys restored").waitFor();
     const values = await Promise.all(
       ["0000", "0001", "0700", "1499", "locked"].map((name) => store.get(`/app/many/${name}`)),
     );
@@ -174,7 +174,7 @@ const tests = {
   async "a place without a backup of this cluster is refused at the start"() {
     const other = join(folder, "other");
     mkdirSync(join(other, "00000000000000aa-0001"), { recursive: true });
-    const refusals = { [other]: "is no backup of this cluster", [join(folder, "none")]: "there is no backup in" };
+    const refusals = { [other]: "is not a backup of this cluster", [join(folder, "none")]: "there is no backup in" };
     for (const [wrong, text] of Object.entries(refusals)) {
       const { code, printed } = await command("console", "--endpoints", store.url, "--backup", wrong);
       assert.ok(code === 1 && printed.includes(text), printed);

@@ -112,7 +112,7 @@ const tests = {
     await row(page, "empty").click();
     await value(page).getByText("(empty)").waitFor();
     await row(page, "large").click();
-    await page.getByRole("button", { name: "Show all of it" }).click();
+    await page.getByRole("button", { name: "Show all" }).click();
     await page.waitForFunction(() => document.querySelector(".value")?.textContent?.length === 1 << 20);
   },
 
@@ -153,7 +153,7 @@ const tests = {
     await value(page).getByText("it was here").waitFor();
     await page.getByLabel("Revision").fill("10:42");
     await page.getByLabel("Revision").press("Enter");
-    await page.getByRole("alert").getByText("To go to a time, start the console with --backup.").waitFor();
+    await page.getByRole("alert").getByText("To browse by time, start the console with --backup.").waitFor();
     await page.getByRole("button", { name: "Back to now" }).click();
     await row(page, "config.json").waitFor();
     assert.equal(await row(page, "gone").count(), 0);
@@ -178,7 +178,7 @@ const tests = {
     await page.getByRole("dialog").getByText("- two").waitFor();
     await store.put("/app/new", "somebody was faster");
     await page.getByRole("button", { name: "Delete", exact: true }).click();
-    await page.getByText("the key has changed since you looked at it").waitFor();
+    await page.getByText("the key has changed since it was loaded").waitFor();
     assert.equal((await store.get("/app/new")).toString(), "somebody was faster");
     await page.getByRole("button", { name: "Cancel" }).click();
   },
@@ -195,11 +195,11 @@ const tests = {
     await show(page, routeOf("/app/theirs"));
     await page.getByRole("button", { name: "New key…" }).click();
     await page.getByLabel("Key", { exact: true }).fill("/app/theirs");
-    await review("a key with this name exists");
+    await review("a key with this name already exists");
     await page.getByRole("button", { name: "Edit…" }).click();
     await page.getByRole("textbox", { name: "Value" }).waitFor();
     await store.put("/app/theirs", "new");
-    await review("the key has changed since you looked at it");
+    await review("the key has changed since it was loaded");
   },
 
   async "a value of 1 MiB is copied whole, and a change at its end is shown before it is written"({ page }) {
@@ -207,7 +207,7 @@ const tests = {
     await store.put("/app/large-lines", lines);
     await page.context().grantPermissions(["clipboard-read", "clipboard-write"]);
     await show(page, routeOf("/app/large-lines"));
-    await page.getByText("This is only the beginning.").waitFor();
+    await page.getByText("The value is truncated.").waitFor();
     await page.getByRole("button", { name: "Copy value" }).click();
     await page.getByRole("status").getByText("Copied").waitFor();
     assert.equal(await page.evaluate(async () => (await navigator.clipboard.readText()).length), 1 << 20);
@@ -289,13 +289,13 @@ const tests = {
     await older.waitFor();
     await page.route("**/api/history", fail);
     await older.click();
-    await page.getByRole("alert").getByText("The console does not answer").waitFor();
+    await page.getByRole("alert").getByText("The console is not responding").waitFor();
     await page.unroute("**/api/history");
     await page.getByRole("button", { name: "Try again" }).click();
     await page.getByRole("listitem").filter({ hasText: "created" }).waitFor();
     await page.route("**/api/keys", fail);
     await show(page, prefixOf("/registry"));
-    await page.getByRole("alert").getByText("The console does not answer").waitFor();
+    await page.getByRole("alert").getByText("The console is not responding").waitFor();
     await page.unroute("**/api/keys");
     await show(page, prefixOf("/"));
     await row(page, "registry/").waitFor();
@@ -354,7 +354,7 @@ const tests = {
     try {
       await show(page, "#/keys");
       await page.getByText(`Alarm NOSPACE of member ${BigInt(header.member_id).toString(16)}`).waitFor();
-      await page.getByText(process.env.SERVER === "etched" ? "If the alarm stays" : "etcdctl alarm disarm").waitFor();
+      await page.getByText(process.env.SERVER === "etched" ? "If the alarm remains" : "etcdctl alarm disarm").waitFor();
     } finally {
       await alarm("DEACTIVATE");
     }

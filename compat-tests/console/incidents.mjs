@@ -89,7 +89,7 @@ const tests = {
     await click(page, "Stop");
     await page.getByText("matches so far").waitFor();
     await page.unroute("**/api/search");
-    await click(page, "Search on");
+    await click(page, "Continue");
     await page.getByText("111 matches.").waitFor();
     await page.getByRole("listitem").filter({ hasText: "http://checkout" }).getByRole("link").click();
     await value(page).getByText("kind: ConfigMap").waitFor();
@@ -151,7 +151,7 @@ const tests = {
     await page.getByRole("link", { name: hex(lease) }).click();
     await page.getByRole("link", { name: "/service/web" }).waitFor();
     await store.call("/v3/lease/revoke", { ID: lease });
-    await page.getByText("This lease has ended").waitFor();
+    await page.getByText("This lease has expired").waitFor();
   },
 
   async "incident: a lock that nobody releases"({ page }) {
@@ -167,7 +167,7 @@ const tests = {
     await store.call("/v3/election/campaign", { name: base64("/leader"), lease: leases[2], value: base64("node-7") });
     await tab(page, "Leases");
     const queue = rows(page, "Queue of /locks/billing");
-    for (const [place, text] of ["holder", "waits, number 1", "waits, number 2"].entries())
+    for (const [place, text] of ["holder", "waiting (#1)", "waiting (#2)"].entries())
       await queue
         .nth(place)
         .filter({ hasText: text })
@@ -249,7 +249,7 @@ const tests = {
         await tab(page, name);
         await health(page).getByText("Bring back 1 of m0, m2").waitFor();
       }
-      await page.getByRole("alert").getByText("This needs a leader, and the cluster has none.").first().waitFor();
+      await page.getByRole("alert").getByText("The request needs a leader, but the cluster has none.").first().waitFor();
       await show(page, prefixOf("/jobs/"));
       await row(page, "retry").waitFor();
       await picture(page, "quorum");

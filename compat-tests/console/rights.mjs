@@ -57,19 +57,19 @@ const tests = {
   async "a user of one prefix is led to it, and cannot change it"() {
     const console = await startConsole("--write", "--user", "reader:secret");
     const page = await newPage(console.address);
-    await page.getByText("Your user may not list these keys.").waitFor();
+    await page.getByText("You do not have permission to list these keys.").waitFor();
     await page.getByRole("link", { name: "/team/*" }).click();
     await row(page, "colour").click();
     await value(page).getByText("yellow").waitFor();
     await page.getByRole("button", { name: "Delete…" }).click();
     await page.getByRole("button", { name: "Delete", exact: true }).click();
-    await page.getByRole("dialog").getByText("your user may not do this").waitFor();
+    await page.getByRole("dialog").getByText("none of your roles allows").waitFor();
     await page.getByRole("button", { name: "Cancel" }).click();
     await show(page, routeOf("/other/colour"));
-    await page.getByRole("alert").getByText("your user may not do this").waitFor();
+    await page.getByRole("alert").getByText("none of your roles allows").waitFor();
     await show(page, "#/live");
-    await page.getByRole("alert").getByText("Your user may not do this: none of its roles").waitFor();
-    await page.getByText("Not known, because nothing is watched.").first().waitFor();
+    await page.getByRole("alert").getByText("Permission denied: none of your roles").waitFor();
+    await page.getByText("Unknown, because the watch is not running.").first().waitFor();
     await show(page, "#/cluster");
     await page.getByRole("table", { name: "Roles" }).getByText("/team/*").waitFor();
     await page.getByRole("table", { name: "Members" }).waitFor();

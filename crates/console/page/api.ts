@@ -1,7 +1,7 @@
 // Requests to the console. Each has the token that the page got for the secret in its address.
 
 /** An answer that is no success, with the words of the cluster or of the console. */
-export class Refused extends Error {
+export class ApiError extends Error {
   constructor(
     readonly status: number,
     message: string,
@@ -15,27 +15,27 @@ export const COMPACTED = 410;
 /** What the cluster does not allow to this user. */
 export const DENIED = 403;
 
-const STORED = "token";
+const TOKEN_KEY = "token";
 /** What is behind "#" is the place in the page, if it begins with a slash, and otherwise a secret. */
 export const hasSecret = (): boolean => /^#[^/]/.test(location.hash);
 
 async function send(path: string, body: object, signal?: AbortSignal): Promise<Response> {
   const headers = {
     "content-type": "application/json",
-    authorization: `Bearer ${localStorage.getItem(STORED) ?? ""}`,
+    authorization: `Bearer ${localStorage.getItem(TOKEN_KEY) ?? ""}`,
   };
-  let answer: Response;
+  let response: Response;
   try {
-    answer = await fetch(path, { method: "POST", headers, body: JSON.stringify(body), signal: signal ?? null });
+    response = await fetch(path, { method: "POST", headers, body: JSON.stringify(body), signal: signal ?? null });
   } catch (error) {
     if (signal?.aborted) throw error;
-    throw new Refused(0, "The console does not answer. Start it again on the terminal.");
+    throw new ApiError(0, "The console is not responding. Restart it in the terminal.");
   }
-  if (answer.ok) return answer;
-  const text = await answer.text();
+  if (response.ok) return response;
+  const text = await response.text();
   let message = text.trim();
-  if (answer.headers.get("content-type")?.includes("json")) message = JSON.parse(text).error;
-  throw new Refused(answer.status, message);
+  if (response.headers.get("content-type")?.includes("json")) message = JSON.parse(text).error;
+  throw new ApiError(response.status, message);
 }
 
 export interface About {
@@ -50,32 +50,32 @@ export interface About {
 /** Uses the secret in the address, if there is one. The address then loses it. */
 export async function open(): Promise<About> {
   const opened = hasSecret() ? await exchange() : undefined;
-  return opened ?? ask<About>("/api/about", {});
+  return opened ?? post<About>("/api/about", {});
 }
 
 async function exchange(): Promise<About | undefined> {
   const secret = location.hash.slice(1);
   history.replaceState(null, "", "#/keys");
   try {
-    const { token, about } = await ask<{ token: string; about: About }>("/api/session", { secret });
-    localStorage.setItem(STORED, token);
+    const { token, about } = await post<{ token: string; about: About }>("/api/session", { secret });
+    localStorage.setItem(TOKEN_KEY, token);
     return about;
   } catch (error) {
     // The address was used before, perhaps by this browser: then the old token still works.
-    if (error instanceof Refused && error.status === 401) return undefined;
+    if (error instanceof ApiError && error.status === 401) return undefined;
     throw error;
   }
 }
 
-export async function ask<T>(path: string, body: object, signal?: AbortSignal): Promise<T> {
+export async function post<T>(path: string, body: object, signal?: AbortSignal): Promise<T> {
   return (await send(path, body, signal)).json();
 }
 
 /** An answer that comes line by line. */
 export async function* lines<T>(path: string, body: object, signal: AbortSignal): AsyncGenerator<T> {
-  const answer = await send(path, body, signal);
-  if (!answer.body) return;
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  const response = await send(path, body, signal);
+  if (!response.body) return;
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   while (true) {
     const { done, value } = await reader.read();

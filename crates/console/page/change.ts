@@ -1,6 +1,6 @@
 // Changes of keys. Each is shown and confirmed first, and has no effect if the key has changed since.
 
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { loading } from "./clock.js";
 import { type Difference, differenceOf } from "./difference.js";
 import { button, element, notify, path, problem, quiet } from "./element.js";
@@ -11,8 +11,10 @@ type Target = { text: string } | { revision: number } | "deleted";
 /** The part of a stored key that a change needs. None if the key is missing. */
 type Stored = { mod_revision: number; view: { text: string; is_exact: boolean } } | null;
 
+type Preview = Difference & { warning: string | null };
+
 /** A step that tells its progress, and ends when its dialog is closed. */
-type Step<T> = (tell: (text: string) => void, signal: AbortSignal) => Promise<T>;
+type Step<T> = (report: (text: string) => void, signal: AbortSignal) => Promise<T>;
 
 interface Confirmation {
   title: string;
@@ -29,31 +31,31 @@ export async function confirmation({ title, action, isRisky, preview, act }: Con
   const dialog = element("dialog", { class: "change", "aria-labelledby": "change-title" });
   const ended = new Promise((resolve) => dialog.addEventListener("close", resolve));
   const message = element("div", {}, loading());
-  const tell = (text: string) => message.replaceChildren(quiet(text));
+  const report = (text: string) => message.replaceChildren(quiet(text));
   const write = async () => {
-    go.disabled = true;
+    submit.disabled = true;
     try {
-      await act(tell, closed.signal);
+      await act(report, closed.signal);
       dialog.close();
     } catch (error) {
       if (dialog.open) message.replaceChildren(problem(error));
       else throw error;
     }
   };
-  const go = button(action, () => void write(), { class: isRisky ? "risky" : "main", disabled: true });
+  const submit = button(action, () => void write(), { class: isRisky ? "risky" : "main", disabled: true });
   const cancel = button("Cancel", () => dialog.close(), { autofocus: true });
   dialog.append(
     element("h2", { id: "change-title" }, title),
     message,
-    element("div", { class: "bar end" }, cancel, go),
+    element("div", { class: "bar end" }, cancel, submit),
   );
   document.body.append(dialog);
   dialog.showModal();
-  preview(tell, closed.signal).then(
+  preview(report, closed.signal).then(
     (parts) => {
       message.replaceChildren();
       message.before(...parts);
-      go.disabled = false;
+      submit.disabled = false;
     },
     (error) => message.replaceChildren(problem(error)),
   );
@@ -64,16 +66,16 @@ export async function confirmation({ title, action, isRisky, preview, act }: Con
 
 function confirm(key: Key, seen: number, to: Target, title: string, changed: () => void): Promise<void> {
   const change = { key: toBase64(key), seen, to };
-  const read = (masked: boolean) => ask<Difference & { warning: string | null }>("/api/preview", { ...change, masked });
+  const read = (masked: boolean) => post<Preview>("/api/preview", { ...change, masked });
   const preview = async () => {
     // Who has typed the value has seen it.
-    const found = await read(!(typeof to === "object" && "text" in to));
+    const diff = await read(!(typeof to === "object" && "text" in to));
     const name = element("p", {}, element("code", {}, ...path(show(key))));
-    return [name, differenceOf(found, () => read(false)), ...(found.warning ? [problem(found.warning)] : [])];
+    return [name, differenceOf(diff, () => read(false)), ...(diff.warning ? [problem(diff.warning)] : [])];
   };
   const act = async () => {
-    const answer = await ask<{ revision: number }>("/api/change", change);
-    notify(`Written as revision ${number(answer.revision)}`);
+    const response = await post<{ revision: number }>("/api/change", change);
+    notify(`Written as revision ${number(response.revision)}`);
     changed();
   };
   const isRisky = to === "deleted";
@@ -87,13 +89,13 @@ export async function remove(key: Key, seen: number, changed: () => void): Promi
 
 /** Writes the value of a revision again. It is read at `readableAt`, because its own revision may be compacted. */
 export async function restore(key: Key, revision: number, readableAt: number, changed: () => void): Promise<void> {
-  const now = await ask<Stored>("/api/value", { key: toBase64(key) });
+  const current = await post<Stored>("/api/value", { key: toBase64(key) });
   const title = `Return to revision ${number(revision)}?`;
-  await confirm(key, now?.mod_revision ?? 0, { revision: readableAt }, title, changed);
+  await confirm(key, current?.mod_revision ?? 0, { revision: readableAt }, title, changed);
 }
 
 /** Text fields have only \n at the end of lines. None if the text could not be written back as it was. */
-function lineEnds(text: string): "\n" | "\r\n" | undefined {
+function lineEnding(text: string): "\n" | "\r\n" | undefined {
   if (!text.includes("\r")) return "\n";
   return /\r(?!\n)|(?<!\r)\n/.test(text) ? undefined : "\r\n";
 }
@@ -133,13 +135,13 @@ export async function edit(key: Key | null, changed: (key: Key) => void): Promis
   let seen = 0;
   if (key !== null) {
     const body = { key: toBase64(key), revision: 0, format: "text", extent: { whole: true } };
-    const now = await ask<Stored>("/api/value", body);
-    if (!now?.view.is_exact) return notify("This key has changed since you looked at it. Open it again.");
-    text = now.view.text;
-    seen = now.mod_revision;
+    const current = await post<Stored>("/api/value", body);
+    if (!current?.view.is_exact) return notify("This key has changed since it was loaded. Open it again.");
+    text = current.view.text;
+    seen = current.mod_revision;
   }
-  const ends = lineEnds(text);
-  if (!ends) return notify("This value has several kinds of line ends, which a text field would change.");
+  const lineEnd = lineEnding(text);
+  if (!lineEnd) return notify("This value has mixed line endings, which the editor would not preserve.");
   const dialog = element("dialog", {
     class: "change",
     "aria-label": key === null ? "New key" : "Edit",
@@ -152,14 +154,14 @@ export async function edit(key: Key | null, changed: (key: Key) => void): Promis
   const review = async () => {
     const target = key ?? parse(name.value);
     if (target === "") return name.focus();
-    const written = (isCompact && compact(field.value)) || field.value.replaceAll("\n", ends);
+    const newText = (isCompact && compact(field.value)) || field.value.replaceAll("\n", lineEnd);
     const title = key === null ? "Create this key?" : "Write this value?";
     const done = () => {
       dialog.close();
       changed(target);
     };
     dialog.classList.add("behind");
-    await confirm(target, seen, { text: written }, title, done);
+    await confirm(target, seen, { text: newText }, title, done);
     dialog.classList.remove("behind");
     field.focus();
   };
@@ -167,7 +169,7 @@ export async function edit(key: Key | null, changed: (key: Key) => void): Promis
     element("h2", {}, key === null ? "New key" : element("code", {}, ...path(show(key)))),
     ...(key === null ? [element("label", {}, "Key ", name)] : []),
     field,
-    ...(isCompact ? [quiet("This JSON is stored in one line, and it will be written so.")] : []),
+    ...(isCompact ? [quiet("This JSON is stored on one line, and will be saved on one line.")] : []),
     element(
       "div",
       { class: "bar end" },

@@ -21,19 +21,19 @@ function tick(ticking: Element): void {
 setInterval(() => document.querySelectorAll("[data-ticks]").forEach(tick), 500);
 
 /** Keeps the text of an element current while it is in the page. */
-export function ticking(made: HTMLElement, text: () => string): HTMLElement {
-  made.setAttribute("data-ticks", "");
-  texts.set(made, text);
-  tick(made);
-  return made;
+export function ticking(node: HTMLElement, text: () => string): HTMLElement {
+  node.setAttribute("data-ticks", "");
+  texts.set(node, text);
+  tick(node);
+  return node;
 }
 
 export const secondsSince = (at: number): number => Math.floor((Date.now() - at) / 1000);
 
 export function loading(): HTMLElement {
-  const began = Date.now();
-  const late = () => `The cluster has not answered for ${duration(secondsSince(began))}.`;
-  return ticking(element("p", { class: "quiet" }, ""), () => (Date.now() - began < LIVE_MILLIS ? "Loading…" : late()));
+  const start = Date.now();
+  const late = () => `The cluster has not responded for ${duration(secondsSince(start))}.`;
+  return ticking(element("p", { class: "quiet" }, ""), () => (Date.now() - start < LIVE_MILLIS ? "Loading…" : late()));
 }
 
 /** Resolves after this time, but not while the page is hidden. Also resolves when the signal comes. */
@@ -82,13 +82,13 @@ export class Age {
    * Calls `refresh` again and again, until the signal comes. It returns false if it has left old data on the page. A call
    * begins only after the one before: a browser has only six connections to the console.
    */
-  async follow(refresh: () => Promise<unknown>, signal: AbortSignal, least = PAUSE_MILLIS): Promise<void> {
+  async follow(refresh: () => Promise<unknown>, signal: AbortSignal, minPause = PAUSE_MILLIS): Promise<void> {
     while (!signal.aborted) {
-      const began = Date.now();
-      let wait = least;
+      const start = Date.now();
+      let wait = minPause;
       try {
         if ((await refresh()) !== false) this.read();
-        wait = Math.max(least, Math.min(PAUSE_FACTOR * (Date.now() - began), PAUSE_MAX_MILLIS));
+        wait = Math.max(minPause, Math.min(PAUSE_FACTOR * (Date.now() - start), PAUSE_MAX_MILLIS));
       } catch (error) {
         this.failed(error);
         wait = PAUSE_MILLIS;
@@ -110,11 +110,11 @@ export function hasSelection(parent: HTMLElement): boolean {
 export function redraw(parent: HTMLElement, draw: () => void): void {
   const controls = () => [...parent.querySelectorAll<HTMLElement>(FOCUSABLE)];
   const tables = () => [...parent.querySelectorAll(".wide")];
-  const place = controls().indexOf(document.activeElement as HTMLElement);
+  const index = controls().indexOf(document.activeElement as HTMLElement);
   const scrolled = tables().map((table) => table.scrollLeft);
   draw();
   for (const [at, table] of tables().entries()) if (scrolled[at]) table.scrollLeft = scrolled[at];
-  if (place >= 0) controls()[place]?.focus({ preventScroll: true });
+  if (index >= 0) controls()[index]?.focus({ preventScroll: true });
 }
 
 /** Gives an element new children, unless they look like the present ones. Returns false if the old ones must stay. */

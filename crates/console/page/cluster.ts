@@ -1,6 +1,6 @@
 // The state of the cluster: members, latency, prefixes, leases and users.
 
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { loading, section, update } from "./clock.js";
 import { element, quiet, share, table } from "./element.js";
 import { health, type Member, type Row, type Sample } from "./health.js";
@@ -65,9 +65,9 @@ function members({ members: all, revision, report }: Sample): HTMLElement[] {
 }
 
 async function users(signal: AbortSignal): Promise<HTMLElement[]> {
-  const { is_enabled, is_all, users: all, roles } = await ask<Users>("/api/users", {}, signal);
+  const { is_enabled, is_all, users: all, roles } = await post<Users>("/api/users", {}, signal);
   const text = !is_enabled
-    ? "Authentication is disabled: everybody may do everything."
+    ? "Authentication is disabled: all clients have full access."
     : `Authentication is enabled.${is_all ? "" : " Only root sees the other users."}`;
   const state = quiet(text);
   if (all.length + roles.length === 0) return [state];
@@ -83,11 +83,11 @@ async function users(signal: AbortSignal): Promise<HTMLElement[]> {
     state,
     table(
       ["User", "Roles"],
-      all.map(({ name, roles: own }) => [name, own.join(", ") || "none"]),
+      all.map(({ name, roles: granted }) => [name, granted.join(", ") || "none"]),
       "Users",
     ),
     table(
-      ["Role", "Rights"],
+      ["Role", "Permissions"],
       roles.map(({ name, permissions }) => [name, name === "root" ? "everything" : rights(permissions)]),
       "Roles",
     ),
@@ -95,13 +95,13 @@ async function users(signal: AbortSignal): Promise<HTMLElement[]> {
 }
 
 async function usage(separator: Key, signal: AbortSignal): Promise<HTMLElement[]> {
-  const { prefixes, is_cut } = await ask<Usage>("/api/usage", { separator: toBase64(separator) }, signal);
+  const { prefixes, is_cut } = await post<Usage>("/api/usage", { separator: toBase64(separator) }, signal);
   if (prefixes.length === 0) return [quiet("There are no keys.")];
-  const most = Math.max(1, prefixes[0]?.bytes ?? 1);
+  const max = Math.max(1, prefixes[0]?.bytes ?? 1);
   const rows = prefixes.map(({ key, keys, bytes, is_estimate }) => [
     element("a", { href: `#/keys?${query(fromBase64(key), separator)}` }, element("bdi", {}, show(fromBase64(key)))),
     number(keys),
-    share(bytes, most, `${is_estimate ? "about " : ""}${size(bytes)}`),
+    share(bytes, max, `${is_estimate ? "about " : ""}${size(bytes)}`),
   ]);
   const text = `Newest revisions only; sizes are estimated from a few values.${is_cut ? " There are more prefixes." : ""}`;
   return [table(["Prefix", "Keys", "Size"], rows, "Usage"), quiet(text)];

@@ -20,9 +20,9 @@ function ofJson(text: string): Part[] {
   const parts: Part[] = [];
   let end = 0;
   for (const match of text.matchAll(JSON_PART)) {
-    const [whole, string, colon] = match;
-    parts.push(text.slice(end, match.index), part(colon ? "name" : string ? "string" : "literal", whole));
-    end = match.index + whole.length;
+    const [token, string, colon] = match;
+    parts.push(text.slice(end, match.index), part(colon ? "name" : string ? "string" : "literal", token));
+    end = match.index + token.length;
   }
   return [...parts, text.slice(end)];
 }
@@ -41,8 +41,8 @@ function ofYaml(text: string): Part[] {
 }
 
 export function coloured(text: string, syntax: string | null): DocumentFragment {
-  const all = document.createDocumentFragment();
+  const fragment = document.createDocumentFragment();
   const parts = syntax === null || text.length > LENGTH_MAX ? [text] : syntax === "json" ? ofJson(text) : ofYaml(text);
-  for (const one of parts) if (one !== "") all.append(one);
-  return all;
+  for (const item of parts) if (item !== "") fragment.append(item);
+  return fragment;
 }

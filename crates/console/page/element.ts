@@ -11,18 +11,18 @@ export function element<Name extends keyof HTMLElementTagNameMap>(
   properties: Properties = {},
   ...children: Child[]
 ): HTMLElementTagNameMap[Name] {
-  const made = document.createElement(name);
+  const node = document.createElement(name);
   for (const [property, value] of Object.entries(properties)) {
     if (value === undefined || value === false || value === null) continue;
-    if (property.startsWith("on")) made.addEventListener(property.slice(2), value as EventListener);
-    else made.setAttribute(property, value === true ? "" : String(value));
+    if (property.startsWith("on")) node.addEventListener(property.slice(2), value as EventListener);
+    else node.setAttribute(property, value === true ? "" : String(value));
   }
-  made.append(
+  node.append(
     ...children.filter(
       (child): child is Node | string => child instanceof Node || (typeof child === "string" && child !== ""),
     ),
   );
-  return made;
+  return node;
 }
 
 /** A name with more parts is shown as one. */
@@ -64,7 +64,7 @@ export function choice<Value extends string>(
   return element("div", { class: "choice", role: "radiogroup", "aria-label": label }, ...options);
 }
 
-export function table(heads: string[], rows: Child[][], label: string): HTMLElement {
+export function table(headers: string[], rows: Child[][], label: string): HTMLElement {
   const body = rows.map((row) => element("tr", {}, ...row.map((cell) => element("td", {}, cell))));
   return element(
     "div",
@@ -72,7 +72,7 @@ export function table(heads: string[], rows: Child[][], label: string): HTMLElem
     element(
       "table",
       { "aria-label": label },
-      element("thead", {}, element("tr", {}, ...heads.map((head) => element("th", { scope: "col" }, head)))),
+      element("thead", {}, element("tr", {}, ...headers.map((header) => element("th", { scope: "col" }, header)))),
       element("tbody", {}, ...body),
     ),
   );
@@ -84,7 +84,7 @@ export function share(value: number, max: number, figure: string): HTMLElement {
 }
 
 const NOTICE_MILLIS = 5000;
-let hiding = 0;
+let hideTimer = 0;
 
 /** Tells something for a short time, also to screen readers. */
 export function notify(text: string): void {
@@ -92,8 +92,8 @@ export function notify(text: string): void {
   if (!notice) return;
   notice.textContent = text;
   notice.classList.add("shown");
-  clearTimeout(hiding);
-  hiding = window.setTimeout(() => notice.classList.remove("shown"), NOTICE_MILLIS);
+  clearTimeout(hideTimer);
+  hideTimer = window.setTimeout(() => notice.classList.remove("shown"), NOTICE_MILLIS);
 }
 
 export async function copy(text: string): Promise<void> {

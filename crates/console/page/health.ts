@@ -2,7 +2,7 @@
 //
 // The members are read every few seconds. The views of the cluster and of its load use the same samples.
 
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { Age, pause, update } from "./clock.js";
 import { element } from "./element.js";
 
@@ -91,18 +91,18 @@ const BADGES = {
   unknown: ["health unknown", ""],
 } as const;
 
-export const answers = (member: Member): boolean => member.responds;
+export const responds = (member: Member): boolean => member.responds;
 
 /** The further findings that the user has opened. They stay open when the banner is drawn again. */
 const opened = new Set<string>();
 
 /** The worst finding is shown in full. The others show their cause, and the rest after a click. */
-function paragraph(finding: Finding, place: number): HTMLElement {
+function paragraph(finding: Finding, index: number): HTMLElement {
   const { id, memberId, severity, summary, evidence, advice, command } = finding;
   const style = severity === "critical" ? "finding fault" : "finding";
   const cause = element("strong", {}, summary);
   const rest = [element("p", {}, evidence), element("p", {}, advice), element("code", {}, command)];
-  if (place === 0 && severity !== "note") return element("div", { class: style }, cause, ...rest);
+  if (index === 0 && severity !== "note") return element("div", { class: style }, cause, ...rest);
   const key = `${id} ${memberId}`;
   const ontoggle = () => (details.open ? opened.add(key) : opened.delete(key));
   const details: HTMLDetailsElement = element(
@@ -119,14 +119,14 @@ function unknown(reason: string): HTMLElement {
 }
 
 function lines({ members, report }: Sample): HTMLElement[] {
-  const all = [...report.findings, ...report.notes].map(paragraph);
-  if (report.health !== "healthy") all.unshift(element("p", { class: "verdict" }, report.summary));
+  const nodes = [...report.findings, ...report.notes].map(paragraph);
+  if (report.health !== "healthy") nodes.unshift(element("p", { class: "verdict" }, report.summary));
   const unseen = report.unseen.filter(({ isEssential }) => isEssential).map(({ text }) => text);
-  if (report.health === "unknown") all.push(unknown(`Not seen: ${unseen.join(" ")}`));
+  if (report.health === "unknown") nodes.push(unknown(`Not seen: ${unseen.join(" ")}`));
   const read = report.members[members.findIndex(({ is_read }) => is_read)];
   if (read && !["serving", "running", "unknown"].includes(read.state))
-    all.push(element("p", { class: "note" }, `This page reads from member ${read.id}, so its keys may be old.`));
-  return all;
+    nodes.push(element("p", { class: "note" }, `This page reads from member ${read.id}, so its keys may be stale.`));
+  return nodes;
 }
 
 class Health {
@@ -166,7 +166,7 @@ class Health {
 
   private async read(): Promise<HTMLElement[]> {
     try {
-      const sample = { ...(await ask<Omit<Sample, "at">>("/api/members", {})), at: Date.now() };
+      const sample = { ...(await post<Omit<Sample, "at">>("/api/members", {})), at: Date.now() };
       this.error = undefined;
       if (this.samples.push(sample) > SAMPLES) this.samples.shift();
       return lines(sample);

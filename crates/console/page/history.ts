@@ -1,12 +1,12 @@
 // The history of one key: first what the cluster has, then what the backup has.
 
-import { type About, ask, COMPACTED, Refused } from "./api.js";
+import { type About, ApiError, COMPACTED, post } from "./api.js";
 import { restore } from "./change.js";
 import { loading } from "./clock.js";
 import { type Difference, differenceOf } from "./difference.js";
 import { button, element, problem, quiet } from "./element.js";
 import { type Key, number, size, time, toBase64 } from "./text.js";
-import { tellTimes } from "./time.js";
+import { fetchTimes } from "./time.js";
 
 /** The newest manager that a Kubernetes object names. */
 export interface Change {
@@ -30,14 +30,14 @@ interface Deletion {
   time: number | null;
 }
 
-interface Place {
+interface Cursor {
   revision: number;
   in_backup: boolean;
 }
 
 interface Page {
   entries: (Put | Deletion | { kind: "gap"; first: number; last: number })[];
-  next: Place | null;
+  next: Cursor | null;
   is_compacted: boolean;
   is_sampled: boolean;
 }
@@ -66,7 +66,7 @@ export class History {
   private readonly end = element("div", { "aria-live": "polite" });
   readonly element = element("section", { "aria-label": "History", tabindex: -1 }, this.list, this.end);
   /** The entries that name a manager, with the element of the name. */
-  private named: [Change, HTMLElement][] = [];
+  private managers: [Change, HTMLElement][] = [];
   private newest: Put | Deletion | undefined;
   /** Takes the time of each revision on the last page that has none yet. */
   private untimed = new Map<number, (at: number) => void>();
@@ -84,31 +84,31 @@ export class History {
 
   start(): Promise<void> {
     this.list.replaceChildren();
-    this.named = [];
+    this.managers = [];
     this.newest = undefined;
     this.isSampled = false;
-    return this.more({ revision: this.subject.revision, in_backup: false });
+    return this.loadMore({ revision: this.subject.revision, in_backup: false });
   }
 
-  private async more(from: Place): Promise<void> {
+  private async loadMore(from: Cursor): Promise<void> {
     const { key, signal } = this.subject;
-    const wanted = this.list.childElementCount + ENTRIES;
-    let place = from;
+    const limit = this.list.childElementCount + ENTRIES;
+    let cursor = from;
     try {
       while (true) {
-        const searching =
-          this.isThorough && place.revision > 0 ? quiet(`Searching at revision ${number(place.revision)}…`) : loading();
-        this.end.replaceChildren(place.in_backup ? quiet("Reading the backup…") : searching);
-        const body = { key: toBase64(key), from: place, is_thorough: this.isThorough };
-        const page = await ask<Page>("/api/history", body, signal);
-        this.add(page, place.in_backup);
-        if (page.next === null || this.list.childElementCount >= wanted) return this.finish(page);
-        place = page.next;
+        const isSearching = this.isThorough && cursor.revision > 0;
+        const searching = isSearching ? quiet(`Searching at revision ${number(cursor.revision)}…`) : loading();
+        this.end.replaceChildren(cursor.in_backup ? quiet("Reading the backup…") : searching);
+        const body = { key: toBase64(key), from: cursor, is_thorough: this.isThorough };
+        const page = await post<Page>("/api/history", body, signal);
+        this.add(page, cursor.in_backup);
+        if (page.next === null || this.list.childElementCount >= limit) return this.finish(page);
+        cursor = page.next;
       }
     } catch (error) {
       this.end.replaceChildren(
         problem(error),
-        this.action("Try again", () => this.more(place)),
+        this.action("Try again", () => this.loadMore(cursor)),
       );
     }
   }
@@ -131,17 +131,17 @@ export class History {
       if (this.list.childElementCount === 0 && line instanceof HTMLDetailsElement) line.open = true;
       this.list.append(element("li", {}, line));
     }
-    if (this.subject.about.has_backup && !inBackup) void tellTimes(this.untimed, this.subject.signal);
+    if (this.subject.about.has_backup && !inBackup) void fetchTimes(this.untimed, this.subject.signal);
     this.untimed = new Map();
   }
 
   private finish({ next, is_compacted }: Page): void {
     const parts: HTMLElement[] = [];
-    if (next !== null) parts.push(this.action("Older revisions", () => this.more(next)));
+    if (next !== null) parts.push(this.action("Older revisions", () => this.loadMore(next)));
     if (this.list.childElementCount === 0) parts.push(quiet("No revision of this key was found."));
     else if (!this.subject.about.has_backup)
-      parts.push(quiet("The cluster does not store when a change was made. With --backup, each one has its time."));
-    if (is_compacted) parts.push(quiet(this.gone("Older revisions were")));
+      parts.push(quiet("The cluster does not record the time of a change. Use --backup to see the times."));
+    if (is_compacted) parts.push(quiet(this.compactedNote("Older revisions were")));
     if (this.isSampled) {
       const search = () => {
         this.isThorough = true;
@@ -154,7 +154,7 @@ export class History {
     this.end.replaceChildren(...parts);
   }
 
-  private gone(what: string): string {
+  private compactedNote(what: string): string {
     return this.subject.about.has_backup
       ? `${what} removed by a compaction. The backup begins later, or has a gap.`
       : `${what} removed by a compaction. If you have a backup, start the console with --backup.`;
@@ -164,11 +164,11 @@ export class History {
    * Who made a revision. An object keeps its managers if it is written past the API server, as by a restore. So a name
    * counts only in the oldest revision that has it, and only if no older revision has a later one.
    */
-  private who({ change }: Put): HTMLElement | null {
+  private author({ change }: Put): HTMLElement | null {
     if (!change) return null;
     const isStale = (newer: Change) =>
       newer.time < change.time || (newer.time === change.time && newer.manager === change.manager);
-    for (const [newer, name] of this.named) {
+    for (const [newer, name] of this.managers) {
       if (isStale(newer)) name.replaceChildren(element("span", { class: "quiet" }, "writer not recorded"));
     }
     const name = element(
@@ -178,7 +178,7 @@ export class History {
       // The backup knows the time of each change.
       !this.subject.about.has_backup && ` ${time(change.time)}`,
     );
-    this.named.push([change, name]);
+    this.managers.push([change, name]);
     return name;
   }
 
@@ -204,7 +204,7 @@ export class History {
         element(
           "span",
           { class: "who" },
-          put && this.who(put),
+          put && this.author(put),
           " ",
           when,
           inBackup && element("span", { class: "mode" }, "backup"),
@@ -220,20 +220,20 @@ export class History {
     const { key, signal } = this.subject;
     const put = entry.kind === "put" ? entry : undefined;
     const body = { key: toBase64(key), from: put?.version === 1 ? null : entry.revision - 1, to: put?.readable_at };
-    const waiting = loading();
-    const read = (masked: boolean) => ask<Difference>("/api/difference", { ...body, masked }, signal);
-    content.replaceChildren(waiting, put ? this.actions(put) : "");
+    const spinner = loading();
+    const read = (masked: boolean) => post<Difference>("/api/difference", { ...body, masked }, signal);
+    content.replaceChildren(spinner, put ? this.actions(put) : "");
     try {
-      waiting.replaceWith(differenceOf(await read(true), () => read(false)));
-      if (!put) content.append(this.undoing(entry.revision - 1));
+      spinner.replaceWith(differenceOf(await read(true), () => read(false)));
+      if (!put) content.append(this.deletionActions(entry.revision - 1));
     } catch (error) {
-      const compacted = error instanceof Refused && error.status === COMPACTED;
-      waiting.replaceWith(compacted ? quiet(this.gone("The version before this one was")) : problem(error));
+      const compacted = error instanceof ApiError && error.status === COMPACTED;
+      spinner.replaceWith(compacted ? quiet(this.compactedNote("The version before this one was")) : problem(error));
     }
   }
 
   /** `before` is the last revision that had the key. */
-  private undoing(before: number): HTMLElement {
+  private deletionActions(before: number): HTMLElement {
     const { about, key, folderAddress, changed } = this.subject;
     return element(
       "div",
@@ -246,10 +246,10 @@ export class History {
   private actions(put: Put): HTMLElement {
     const { about, key, revision, address, changed } = this.subject;
     const isPresent = revision === 0 && put === this.newest;
-    const restoring = about.may_write
+    const restoreAction = about.may_write
       ? button("Restore this version…", () => void restore(key, put.revision, put.readable_at, changed))
       : element("span", { class: "quiet" }, "To restore it from here, start the console with --write.");
     const link = element("a", { class: "button", href: address(put.readable_at) }, "Show this version");
-    return element("div", { class: "bar" }, link, !isPresent && restoring);
+    return element("div", { class: "bar" }, link, !isPresent && restoreAction);
   }
 }

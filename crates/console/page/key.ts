@@ -1,6 +1,6 @@
 // One key: its value in several formats, or its history.
 
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { edit, remove } from "./change.js";
 import { Age, hasSelection, loading, pause, redraw } from "./clock.js";
 import { coloured } from "./colours.js";
@@ -8,12 +8,12 @@ import { button, choice, copy, element, path, problem } from "./element.js";
 import { type Change, History, type Subject } from "./history.js";
 import { leaseLink } from "./leases.js";
 import { number, show, size, time, toBase64 } from "./text.js";
-import { tellTimes } from "./time.js";
+import { fetchTimes } from "./time.js";
 
 type Format = "text" | "json" | "yaml" | "hex";
 const FORMATS: Record<Format, string> = { text: "Text", json: "JSON", yaml: "YAML", hex: "Hex" };
 
-interface Shown {
+interface KeyDetails {
   create_revision: number;
   mod_revision: number;
   version: number;
@@ -40,7 +40,7 @@ const FIRST_PAUSE_MILLIS = 1000;
 export class KeyPane {
   readonly element = element("article", { class: "key" });
   private readonly body = element("div", { class: "body" });
-  private shown: Shown | null = null;
+  private shown: KeyDetails | null = null;
   private format: Format | null = null;
   private extent = { whole: false, managed: false, masked: true };
   private readonly age = new Age();
@@ -71,12 +71,12 @@ export class KeyPane {
     const { key, signal } = this.subject;
     const isFirst = !this.element.contains(this.body);
     if (!isFirst) {
-      const now = await ask<{ mod_revision: number }>("/api/revisions", { key: toBase64(key) }, signal);
+      const now = await post<{ mod_revision: number }>("/api/revisions", { key: toBase64(key) }, signal);
       if (now.mod_revision === (this.shown?.mod_revision ?? 0)) return true;
       // The user is working with what is shown.
       const isReading = this.tab === "history" && this.history?.isInUse;
       if (isReading || hasSelection(this.element) || document.querySelector("dialog")) {
-        this.age.failed("The key has changed since.");
+        this.age.failed("The key has since changed.");
         this.update.hidden = false;
         return false;
       }
@@ -101,9 +101,9 @@ export class KeyPane {
     redraw(this.element, () => this.draw());
   }
 
-  private load(extent: typeof this.extent): Promise<Shown | null> {
+  private load(extent: typeof this.extent): Promise<KeyDetails | null> {
     const { key, revision, signal } = this.subject;
-    return ask<Shown | null>("/api/value", { key: toBase64(key), revision, format: this.format, extent }, signal);
+    return post<KeyDetails | null>("/api/value", { key: toBase64(key), revision, format: this.format, extent }, signal);
   }
 
   private heading(): HTMLElement {
@@ -119,10 +119,10 @@ export class KeyPane {
   private draw(): void {
     const { shown } = this;
     const { revision } = this.subject;
-    const as_of = revision ? `as of revision ${number(revision)}` : "now";
+    const asOf = revision ? `as of revision ${number(revision)}` : "now";
     const revised = element("span", {}, `revision ${number(shown?.mod_revision ?? 0)}`);
     if (shown && this.subject.about.has_backup)
-      void tellTimes(new Map([[shown.mod_revision, (at) => revised.append(` of ${time(at)}`)]]), this.subject.signal);
+      void fetchTimes(new Map([[shown.mod_revision, (at) => revised.append(` of ${time(at)}`)]]), this.subject.signal);
     const facts = shown
       ? [
           shown.change && `last recorded change by ${shown.change.manager}, ${time(shown.change.time)}`,
@@ -135,7 +135,7 @@ export class KeyPane {
             : `changed ${shown.version === 2 ? "once" : `${number(shown.version - 1)} times`} since revision ${number(shown.create_revision)}`,
           shown.lease && leaseLink(shown.lease, `lease ${shown.lease}`),
         ]
-      : [`This key does not exist ${as_of}.`];
+      : [`This key does not exist ${asOf}.`];
     const tabs: ["value" | "history", string][] = [
       ["value", "Value"],
       ["history", "History"],
@@ -178,7 +178,7 @@ export class KeyPane {
   }
 
   /** Loads and draws the value again. The control that was used is then a new one, and gets the focus. */
-  private async again(control: string): Promise<void> {
+  private async reloadValue(control: string): Promise<void> {
     const before = this.shown?.mod_revision;
     this.shown = await this.load(this.extent);
     if (this.shown?.mod_revision !== before) this.history = undefined;
@@ -187,22 +187,22 @@ export class KeyPane {
     this.body.querySelector<HTMLElement>(control)?.focus();
   }
 
-  private async copyValue(view: Shown["view"]): Promise<void> {
-    const isPart = view.is_cut || view.is_secret;
-    const whole = isPart ? (await this.load({ ...this.extent, whole: true, masked: false }))?.view : view;
+  private async copyValue(view: KeyDetails["view"]): Promise<void> {
+    const isPartial = view.is_cut || view.is_secret;
+    const whole = isPartial ? (await this.load({ ...this.extent, whole: true, masked: false }))?.view : view;
     if (!whole || whole.is_cut) throw new Error("The whole value cannot be read. Nothing was copied.");
     await copy(whole.text);
   }
 
-  private value({ view }: Shown): HTMLElement[] {
+  private value({ view }: KeyDetails): HTMLElement[] {
     const formats = view.formats.map((format): [Format, string] => [format, FORMATS[format]]);
     const choose = (format: Format) => {
       this.format = format;
-      void this.again("[type=radio]:checked");
+      void this.reloadValue("[type=radio]:checked");
     };
     const extend = (extent: Partial<typeof this.extent>, control: string) => {
       this.extent = { ...this.extent, ...extent };
-      void this.again(control);
+      void this.reloadValue(control);
     };
     const managed = element("input", {
       type: "checkbox",
@@ -215,8 +215,8 @@ export class KeyPane {
         { class: "bar" },
         formats.length > 1 && choice("Format", formats, view.format, choose),
         view.has_managed && view.format !== "hex" && element("label", {}, managed, " Managed fields"),
-        view.is_cut && element("span", { class: "quiet" }, "This is only the beginning."),
-        view.is_cut && !this.extent.whole && button("Show all of it", () => extend({ whole: true }, "pre")),
+        view.is_cut && element("span", { class: "quiet" }, "The value is truncated."),
+        view.is_cut && !this.extent.whole && button("Show all", () => extend({ whole: true }, "pre")),
         view.is_secret &&
           button(
             `${this.extent.masked ? "Show" : "Hide"} the secret`,

@@ -1,6 +1,6 @@
 // Leases with their keys, and locks and elections with their queues.
 
-import { type About, ask } from "./api.js";
+import { type About, post } from "./api.js";
 import { confirmation } from "./change.js";
 import { section, ticking } from "./clock.js";
 import { button, element, keyLink, notify, quiet, table } from "./element.js";
@@ -23,41 +23,41 @@ interface Lock {
 /** Leases whose last answer is remembered. With more, all are forgotten. */
 const REMEMBERED_MAX = 5000;
 /** When each lease ends, how long that was at the last look, and whether the page has seen a renewal. */
-const seen = new Map<string, { at: number; seconds: number; isRenewed: boolean }>();
+const latest = new Map<string, { at: number; seconds: number; isRenewed: boolean }>();
 
 export const leaseLink = (id: string, text = id): HTMLElement =>
   element("a", { href: `#/leases/${id}` }, element("code", {}, text));
 
 /** Counts down between two answers. */
 function timeLeft({ id, seconds }: Lease): HTMLElement {
-  const [before, at] = [seen.get(id), Date.now()];
+  const [before, at] = [latest.get(id), Date.now()];
   // The cluster rounds to seconds, and an answer needs time. Only a longer time is a renewal for sure.
   const isRenewed =
     before !== undefined &&
     (before.isRenewed || seconds > before.seconds || (seconds === before.seconds && at - before.at > 4000));
-  if (seen.size > REMEMBERED_MAX) seen.clear();
-  seen.set(id, { at, seconds, isRenewed });
+  if (latest.size > REMEMBERED_MAX) latest.clear();
+  latest.set(id, { at, seconds, isRenewed });
   return ticking(element("span"), () => {
-    const last = seen.get(id) ?? { at, seconds, isRenewed };
+    const last = latest.get(id) ?? { at, seconds, isRenewed };
     const left = last.seconds - Math.floor((Date.now() - last.at) / 1000);
-    return left < 0 ? "ended, unless it was renewed" : `${duration(left)}${last.isRenewed ? ", was renewed" : ""}`;
+    return left < 0 ? "expired, unless it was renewed" : `${duration(left)}${last.isRenewed ? ", was renewed" : ""}`;
   });
 }
 
 export async function leases(signal: AbortSignal): Promise<HTMLElement[]> {
-  const { count, asked, soonest } = await ask<{ count: number; asked: number; soonest: Lease[] }>(
+  const { count, asked, soonest } = await post<{ count: number; asked: number; soonest: Lease[] }>(
     "/api/leases",
     {},
     signal,
   );
   if (count === 0) return [quiet("There are no leases.")];
   const rows = soonest.map((lease) => [leaseLink(lease.id), timeLeft(lease), duration(lease.granted_seconds)]);
-  const which = asked < count ? `These end first among ${number(asked)} of them:` : "Those that end first:";
-  return [quiet(`${counted(count, "lease")}. ${which}`), table(["Lease", "Ends in", "Granted for"], rows, "Leases")];
+  const caption = asked < count ? `Next to expire, of ${number(asked)} checked:` : "Next to expire:";
+  return [quiet(`${counted(count, "lease")}. ${caption}`), table(["Lease", "Ends in", "Granted for"], rows, "Leases")];
 }
 
 function keysOf({ count, keys }: NonNullable<LeaseKeys>): HTMLElement[] {
-  if (count === null) return [quiet("It has too many keys to list them.")];
+  if (count === null) return [quiet("It has too many keys to list.")];
   const items = keys.map((key) => element("li", {}, keyLink(fromBase64(key))));
   return [
     quiet(`It has ${counted(count, "key")}${count > keys.length ? `. These are the first ${keys.length}:` : "."}`),
@@ -67,20 +67,20 @@ function keysOf({ count, keys }: NonNullable<LeaseKeys>): HTMLElement[] {
 
 function revoke(id: string): Promise<void> {
   const preview = async () => {
-    const lease = await ask<LeaseKeys>("/api/lease", { id });
-    if (!lease) throw new Error("This lease has ended.");
+    const lease = await post<LeaseKeys>("/api/lease", { id });
+    if (!lease) throw new Error("This lease has expired or was revoked.");
     const text =
-      "Its keys are deleted, and its locks go to the next client. Its own client may go on as if it held them.";
+      "Its keys are deleted, and its locks pass to the next client. Its owner may still act as if it held them.";
     return [element("p", {}, text), ...keysOf(lease)];
   };
   const act = async () => {
-    await ask("/api/revoke", { id });
+    await post("/api/revoke", { id });
     notify("The lease was revoked");
   };
   return confirmation({ title: `Revoke the lease ${id}?`, action: "Revoke", isRisky: true, preview, act });
 }
 
-function revoking(about: About, id: string): HTMLElement {
+function revokeControl(about: About, id: string): HTMLElement {
   return about.may_write
     ? element(
         "div",
@@ -90,36 +90,36 @@ function revoking(about: About, id: string): HTMLElement {
     : element(
         "p",
         { class: "quiet" },
-        "This command ends the lease, and deletes its keys: ",
+        "This command revokes the lease, and deletes its keys: ",
         element("code", {}, `${about.etcdctl} lease revoke ${id}`),
       );
 }
 
 async function lease(about: About, id: string, signal: AbortSignal): Promise<HTMLElement[]> {
-  const found = await ask<LeaseKeys>("/api/lease", { id }, signal);
-  if (!found) return [element("p", {}, "This lease has ended, or it never existed.")];
+  const found = await post<LeaseKeys>("/api/lease", { id }, signal);
+  if (!found) return [element("p", {}, "This lease has expired, was revoked, or never existed.")];
   const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Ends in `, timeLeft(found), ".");
-  return [times, ...keysOf(found), revoking(about, found.id)];
+  return [times, ...keysOf(found), revokeControl(about, found.id)];
 }
 
 function lock(about: About, { name, count, queue }: Lock): HTMLElement {
   const title = show(fromBase64(name));
   const heading = element("h3", {}, element("bdi", {}, title));
   if (queue.length === 0)
-    return element("div", {}, heading, quiet(`It has ${counted(count, "key")}, too many to sort them.`));
+    return element("div", {}, heading, quiet(`It has ${counted(count, "key")}, too many to sort.`));
   const isElection = queue.some(({ value }) => value !== "");
-  const rows = queue.map(({ key, create_revision, value, lease: own }, place) => [
-    place > 0 ? `waits, number ${place}` : element("span", { class: "state good" }, isElection ? "leader" : "holder"),
+  const rows = queue.map(({ key, create_revision, value, lease: held }, index) => [
+    index > 0 ? `waiting (#${index})` : element("span", { class: "state good" }, isElection ? "leader" : "holder"),
     keyLink(fromBase64(key)),
     ...(isElection ? [element("bdi", {}, show(fromBase64(value)))] : []),
     `revision ${number(create_revision)}`,
-    own ? leaseLink(own.id) : "none",
-    own ? timeLeft(own) : "never",
+    held ? leaseLink(held.id) : "none",
+    held ? timeLeft(held) : "never",
   ]);
-  const heads = ["Place", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Ends in"];
+  const headers = ["Place", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Ends in"];
   const holder = queue[0]?.lease;
   const next = holder
-    ? `It is free when the ${isElection ? "leader" : "holder"} gives it up, or when its lease ends. A lease that is renewed has a client that still runs.`
+    ? `It is released when the ${isElection ? "leader" : "holder"} gives it up, or when its lease expires. If the lease is being renewed, its client is still running.`
     : "The first key has no lease, so it stays until somebody deletes it.";
   // A lock of one key does not show who waits.
   const mayBlock = count > 1 || queue[0]?.key === name;
@@ -127,20 +127,20 @@ function lock(about: About, { name, count, queue }: Lock): HTMLElement {
     "div",
     { class: "lock" },
     heading,
-    table(heads, rows, `Queue of ${title}`),
-    count > queue.length && quiet(`${number(count - queue.length)} more wait.`),
+    table(headers, rows, `Queue of ${title}`),
+    count > queue.length && quiet(`${number(count - queue.length)} more waiting.`),
     mayBlock && quiet(next),
-    mayBlock && holder && revoking(about, holder.id),
+    mayBlock && holder && revokeControl(about, holder.id),
   );
 }
 
 async function locks(about: About, name: Key | undefined, signal: AbortSignal): Promise<HTMLElement[]> {
   const body = { name: name === undefined ? null : toBase64(name) };
-  const { locks: all, is_cut } = await ask<{ locks: Lock[]; is_cut: boolean }>("/api/locks", body, signal);
+  const { locks: all, is_cut } = await post<{ locks: Lock[]; is_cut: boolean }>("/api/locks", body, signal);
   all.sort((a, b) => b.count - a.count);
-  const none = name === undefined ? "No lock and no election was found." : "Nobody holds this lock, or waits for it.";
+  const none = name === undefined ? "No locks or elections were found." : "No client holds or awaits this lock.";
   return [
-    ...(all.length > 0 ? all.map((one) => lock(about, one)) : [quiet(none)]),
+    ...(all.length > 0 ? all.map((item) => lock(about, item)) : [quiet(none)]),
     ...(is_cut ? [quiet("There may be more. Enter the name of a lock to see it.")] : []),
   ];
 }
@@ -152,7 +152,7 @@ export function leasesView(about: About, id: string, name: Key | undefined, sign
     value: id || show(name ?? ""),
     spellcheck: "false",
     "aria-label": "Lease or lock",
-    placeholder: "The id of a lease, or the name of a lock",
+    placeholder: "Lease ID or lock name",
   });
   const go = (hash: string) => {
     location.hash = field.value ? hash : "#/leases";

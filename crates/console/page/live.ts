@@ -1,7 +1,7 @@
 // Changes as they arrive, and how often the keys below a prefix change.
 
 import { button, element, keyLink, problem } from "./element.js";
-import { type Event, Rates, type Told, watch } from "./rates.js";
+import { type Event, Rates, type WatchBatch, watch } from "./rates.js";
 import { clockTime, counted, fromBase64, type Key, parse, query, show, size } from "./text.js";
 
 /** Events that stay on the page. */
@@ -16,7 +16,7 @@ export class Live {
   private readonly pause: HTMLButtonElement;
   private paused = new AbortController();
   private isRunning = false;
-  private waiting: { event: Event; at: number }[] = [];
+  private pending: { event: Event; at: number }[] = [];
   /** Set when the cluster has begun the watch. */
   private timer = 0;
   private next = 0;
@@ -75,17 +75,17 @@ export class Live {
     this.isRunning = true;
     this.pause.textContent = "Pause";
     this.state.textContent = "Connecting…";
-    const error = await watch(this.prefix, this.next, (told) => this.take(told), signal).catch((end) => end);
+    const error = await watch(this.prefix, this.next, (batch) => this.receive(batch), signal).catch((end) => end);
     this.isRunning = false;
     clearInterval(this.timer);
     this.timer = 0;
     this.drawEvents();
-    this.rates.clear("Not known, because nothing is watched.");
+    this.rates.clear("Unknown, because the watch is not running.");
     this.pause.textContent = "Continue";
-    this.state.replaceChildren(signal.aborted ? "Paused. The events of the pause will follow." : problem(error));
+    this.state.replaceChildren(signal.aborted ? "Paused. Missed events appear on resume." : problem(error));
   }
 
-  private take({ events, revision, end }: Told): void {
+  private receive({ events, revision, end }: WatchBatch): void {
     if (revision > 0) this.next = revision + 1;
     if (this.timer === 0 && end === null) {
       // Once in a second, so that thousands of events do not keep the page busy.
@@ -94,8 +94,8 @@ export class Live {
     }
     for (const event of events) {
       this.rates.count(event);
-      this.waiting.unshift({ event, at: Date.now() });
-      if (this.waiting.length > EVENTS) this.waiting.length = EVENTS;
+      this.pending.unshift({ event, at: Date.now() });
+      if (this.pending.length > EVENTS) this.pending.length = EVENTS;
     }
   }
 
@@ -108,7 +108,7 @@ export class Live {
   private drawEvents(): void {
     const history = query("", this.separator);
     history.set("tab", "history");
-    const rows = this.waiting.map(({ event, at }) => {
+    const rows = this.pending.map(({ event, at }) => {
       const what = event.is_deletion ? "deleted" : event.is_creation ? "created" : "changed";
       return element(
         "li",
@@ -119,7 +119,7 @@ export class Live {
         element("span", { class: "quiet" }, event.is_deletion ? "" : size(event.bytes)),
       );
     });
-    this.waiting = [];
+    this.pending = [];
     this.list.prepend(...rows);
     while (this.list.childElementCount > EVENTS) this.list.lastElementChild?.remove();
   }

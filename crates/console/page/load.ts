@@ -5,7 +5,7 @@
 import { pause, update } from "./clock.js";
 import { element, quiet, share, table } from "./element.js";
 import { health, type Member, type Metrics, type Sample } from "./health.js";
-import { Rates, type Told, watch } from "./rates.js";
+import { Rates, type WatchBatch, watch } from "./rates.js";
 import { counted, type Key, number, size } from "./text.js";
 
 const ROWS = 20;
@@ -17,9 +17,9 @@ function rates(counters: (metrics: Metrics) => [string, number][]): Map<string, 
   const sums = new Map<string, number>();
   const now = health.samples.at(-1);
   for (const { id, metrics } of now?.members ?? []) {
-    const own = (sample: Sample) => sample.members.find((member) => member.id === id)?.metrics;
-    const first = health.samples.find(own);
-    const old = first && own(first);
+    const metricsOf = (sample: Sample) => sample.members.find((member) => member.id === id)?.metrics;
+    const first = health.samples.find(metricsOf);
+    const old = first && metricsOf(first);
     if (!now || !metrics || !old || first === now) continue;
     const before = new Map(counters(old));
     for (const [name, count] of counters(metrics)) {
@@ -33,7 +33,7 @@ function rates(counters: (metrics: Metrics) => [string, number][]): Map<string, 
 }
 
 const names = (members: Member[]) => members.map(({ name, id }) => name || id).join(", ");
-const most = (all: Map<string, number>) =>
+const topRates = (all: Map<string, number>) =>
   [...all]
     .filter(([, rate]) => rate > 0)
     .sort((a, b) => b[1] - a[1])
@@ -41,23 +41,23 @@ const most = (all: Map<string, number>) =>
 
 /** Says which members are missing in a table of clients. */
 function gaps(members: Member[], what: string): HTMLElement[] {
-  const ofEtcd = members.filter(({ metrics }) => metrics?.is_etched === false);
-  const silent = members.filter(({ metrics }) => !metrics);
+  const onEtcd = members.filter(({ metrics }) => metrics?.is_etched === false);
+  const missing = members.filter(({ metrics }) => !metrics);
   return [
-    ...(ofEtcd.length > 0 ? [quiet(`etcd cannot tell ${what} (${names(ofEtcd)}).`)] : []),
-    ...(silent.length > 0 ? [quiet(`There are no metrics from ${names(silent)}.`)] : []),
+    ...(onEtcd.length > 0 ? [quiet(`etcd does not report ${what} (${names(onEtcd)}).`)] : []),
+    ...(missing.length > 0 ? [quiet(`There are no metrics from ${names(missing)}.`)] : []),
   ];
 }
 
 function clients({ members }: Sample): HTMLElement[] {
-  const notes = gaps(members, "which client sends the requests. The calls and keys below may lead to it");
+  const notes = gaps(members, "which client sends the requests. The calls and keys below may identify it");
   if (!members.some(({ metrics }) => metrics?.is_etched)) return notes;
   const [requests, received, sent] = (["requests", "received_bytes", "sent_bytes"] as const).map((name) =>
     rates((metrics) => Object.entries(metrics.clients).map(([address, client]) => [address, client[name]])),
   );
   if (!requests || !received || !sent) return [quiet("Measuring…")];
   // A client that only watches sends no requests.
-  const addresses = new Set([requests, sent, received].flatMap((all) => most(all).map(([address]) => address)));
+  const addresses = new Set([requests, sent, received].flatMap((all) => topRates(all).map(([address]) => address)));
   const top = Math.max(1, ...requests.values());
   const rows = [...addresses].map((address) => [
     element("code", {}, address),
@@ -65,15 +65,15 @@ function clients({ members }: Sample): HTMLElement[] {
     `${size(received.get(address) ?? 0)}/s`,
     `${size(sent.get(address) ?? 0)}/s`,
   ]);
-  const note = quiet("A client is an address. This console is one of them.");
-  return [table(["Client", "Requests per second", "It sends", "It receives"], rows, "Clients"), note, ...notes];
+  const note = quiet("Clients are identified by address. This console is one of them.");
+  return [table(["Client", "Requests per second", "Sent", "Received"], rows, "Clients"), note, ...notes];
 }
 
 function calls(): HTMLElement[] {
   const all = rates((metrics) => Object.entries(metrics.calls));
   if (!all) return [quiet("Measuring…")];
   const top = Math.max(1, ...all.values());
-  const rows = most(all).map(([name, rate]) => [name, share(rate, top, rate.toFixed(1))]);
+  const rows = topRates(all).map(([name, rate]) => [name, share(rate, top, rate.toFixed(1))]);
   return [rows.length > 0 ? table(["Call", "Per second"], rows, "Calls") : quiet("The metrics show no calls.")];
 }
 
@@ -93,7 +93,7 @@ function watchers({ members }: Sample): HTMLElement[] {
         number(pending_events),
       ]);
   });
-  const heads = ["Client", "Member", "Watchers", "Behind by", "Events not read"];
+  const heads = ["Client", "Member", "Watchers", "Behind by", "Pending events"];
   const none = members.some(({ metrics }) => metrics) ? [quiet("No watcher is behind.")] : [];
   return [
     ...(rows.length > 0 ? [table(heads, rows, "Watchers that are behind")] : none),
@@ -106,16 +106,16 @@ async function countKeys(keys: Rates, signal: AbortSignal): Promise<void> {
   keys.clear("Connecting…");
   while (!signal.aborted) {
     let timer = 0;
-    const take = ({ events, end }: Told) => {
+    const receive = ({ events, end }: WatchBatch) => {
       if (timer === 0 && end === null) {
         timer = window.setInterval(() => keys.draw(), 1000);
         keys.draw();
       }
       for (const event of events) keys.count(event);
     };
-    const error = await watch("", 0, take, signal).catch((end) => end);
+    const error = await watch("", 0, receive, signal).catch((end) => end);
     clearInterval(timer);
-    keys.clear(`All keys cannot be watched. ${error.message} Live counts the keys of one prefix.`);
+    keys.clear(`Cannot watch all keys. ${error.message} Use the Live tab to watch one prefix.`);
     await pause(RETRY_MILLIS, signal);
   }
 }

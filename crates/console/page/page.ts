@@ -6,7 +6,7 @@
 //   #/live?prefix=...&separator=...
 //   #/cluster?separator=...
 
-import { type About, hasSecret, open, Refused } from "./api.js";
+import { type About, ApiError, hasSecret, open } from "./api.js";
 import { edit } from "./change.js";
 import { clusterView } from "./cluster.js";
 import { button, element, notify, problem } from "./element.js";
@@ -49,10 +49,10 @@ function separatorOf({ query }: Route): { separator?: string } {
 
 /** The address of a key, or of the tree, with the same prefix, separator and revision. */
 function address(key: Key | undefined, query: URLSearchParams): string {
-  const kept = new URLSearchParams(query);
-  kept.delete("tab");
+  const params = new URLSearchParams(query);
+  params.delete("tab");
   const path = key === undefined ? "" : `/${encodeURIComponent(toBase64(key))}`;
-  return `#/keys${path}${kept.size > 0 ? `?${kept}` : ""}`;
+  return `#/keys${path}${params.size > 0 ? `?${params}` : ""}`;
 }
 
 class Keys {
@@ -98,7 +98,7 @@ class Keys {
       const searchNames = () => {
         if (!tree.isEmpty || prefix === "" || prefix.includes(parse(separator))) return;
         const search = new Search({ text: prefix, prefix: "", inValues: false, revision }, signal);
-        const title = element("h2", {}, "No key begins with this. These names contain it:");
+        const title = element("h2", {}, "No key has this prefix. These keys contain it:");
         tree.element.replaceWith(element("div", { class: "tree refused" }, title, search.element));
         tree.age.element.remove();
       };
@@ -141,7 +141,7 @@ class Keys {
       revision,
       address: at,
       folderAddress,
-      changed: () => this.again(at(0)),
+      changed: () => this.reload(at(0)),
       signal: keyRequests.signal,
     };
     const pane = new KeyPane(subject, tab);
@@ -160,7 +160,7 @@ class Keys {
   }
 
   /** The same, but reads the tree again. */
-  private again(hash: string): void {
+  private reload(hash: string): void {
     this.source = "";
     this.go(hash);
   }
@@ -175,7 +175,7 @@ class Keys {
       "aria-label": "Prefix",
       placeholder: "A prefix such as /registry/pods, or a part of a name",
     });
-    const between = element("input", {
+    const sepField = element("input", {
       type: "text",
       class: "separator",
       value: separator,
@@ -198,9 +198,9 @@ class Keys {
       }
       const query = new URLSearchParams();
       if (field.value) query.set("prefix", toBase64(parse(field.value)));
-      if (between.value !== "/") query.set("separator", between.value);
+      if (sepField.value !== "/") query.set("separator", sepField.value);
       if (this.moment.revision > 0) query.set("revision", String(this.moment.revision));
-      this.again(address(undefined, query));
+      this.reload(address(undefined, query));
     };
     const back = () => {
       at.value = "";
@@ -211,7 +211,7 @@ class Keys {
       "form",
       { class: "tools", role: "search", onsubmit: submit },
       field,
-      element("label", {}, "Separator ", between),
+      element("label", {}, "Separator ", sepField),
       element("label", {}, "Revision or time ", at),
       element("button", { class: "main" }, "Show"),
       button("Find anywhere", search),
@@ -219,7 +219,7 @@ class Keys {
         revision === 0 &&
         button(
           "New key…",
-          () => void edit(null, (key) => this.again(address(key, new URLSearchParams(separatorOf(route()))))),
+          () => void edit(null, (key) => this.reload(address(key, new URLSearchParams(separatorOf(route()))))),
         ),
       revision > 0 &&
         element(
@@ -230,24 +230,24 @@ class Keys {
           button("Back to now", back),
           " ",
           this.about.may_write
-            ? button("Bring back deleted keys…", () => void undelete(prefix, revision, back))
-            : "To bring back deleted keys, start the console with --write.",
+            ? button("Restore deleted keys…", () => void undelete(prefix, revision, back))
+            : "To restore deleted keys, start the console with --write.",
         ),
       failure,
     );
   }
 }
 
-/** `named` is the address of the key whose name is the prefix of the tree. */
-function help(prefix: Key, named: string): HTMLElement {
+/** `keyHref` is the address of the key whose name is the prefix of the tree. */
+function help(prefix: Key, keyHref: string): HTMLElement {
   return element(
     "div",
     { class: "help" },
     element("h1", {}, "Choose a key"),
-    element("p", {}, "You see its value here, and under History who changed it and how it was before."),
-    element("p", {}, "To find a deleted key, enter its whole name above, or an earlier revision."),
+    element("p", {}, "Its value appears here. History shows its earlier values and who changed them."),
+    element("p", {}, "To find a deleted key, enter its full name above, or an earlier revision."),
     prefix !== "" &&
-      element("p", {}, element("a", { href: named }, "History of the key ", element("bdi", {}, show(prefix)))),
+      element("p", {}, element("a", { href: keyHref }, "History of the key ", element("bdi", {}, show(prefix)))),
   );
 }
 
@@ -258,7 +258,7 @@ async function main(): Promise<void> {
   addEventListener("unhandledrejection", (event) => {
     if (event.reason?.name === "AbortError") return event.preventDefault();
     notify(event.reason instanceof Error ? event.reason.message : String(event.reason));
-    if (event.reason instanceof Refused) event.preventDefault();
+    if (event.reason instanceof ApiError) event.preventDefault();
   });
   const view = document.getElementById("view") as HTMLElement;
   let about: About;
@@ -269,12 +269,12 @@ async function main(): Promise<void> {
     return;
   }
   const user = about.user === null ? "" : `${about.user} at `;
-  const place = document.getElementById("about");
+  const header = document.getElementById("about");
   const state = element("span");
   const more = about.endpoints.length > 1 ? ` and ${about.endpoints.length - 1} more` : "";
-  place?.append(
+  header?.append(
     element("span", { title: about.endpoints.join(", ") }, `${user}${about.endpoints[0]}${more}`),
-    element("span", { class: about.may_write ? "mode writes" : "mode" }, about.may_write ? "may write" : "read only"),
+    element("span", { class: about.may_write ? "mode writes" : "mode" }, about.may_write ? "writable" : "read only"),
     state,
   );
 
@@ -288,10 +288,10 @@ async function main(): Promise<void> {
     const now = route();
     running.abort();
     running = new AbortController();
-    const kept = new URLSearchParams(separatorOf(now));
+    const params = new URLSearchParams(separatorOf(now));
     for (const link of document.querySelectorAll("nav a")) {
       const [path] = (link.getAttribute("href") ?? "").split("?");
-      link.setAttribute("href", `${path}${kept.size > 0 ? `?${kept}` : ""}`);
+      link.setAttribute("href", `${path}${params.size > 0 ? `?${params}` : ""}`);
       if (path === `#/${now.view}`) link.setAttribute("aria-current", "page");
       else link.removeAttribute("aria-current");
     }
@@ -301,7 +301,7 @@ async function main(): Promise<void> {
       await keys.show(now);
       return;
     }
-    const separator = parse(kept.get("separator") ?? "/");
+    const separator = parse(params.get("separator") ?? "/");
     const { signal } = running;
     const lock = now.query.get("lock");
     const views = new Map([

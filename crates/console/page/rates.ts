@@ -13,7 +13,7 @@ export interface Event {
   bytes: number;
 }
 
-export interface Told {
+export interface WatchBatch {
   events: Event[];
   revision: number;
   end: string | null;
@@ -27,12 +27,12 @@ const RATES = 12;
 export async function watch(
   prefix: Key,
   revision: number,
-  take: (told: Told) => void,
+  receive: (batch: WatchBatch) => void,
   signal: AbortSignal,
 ): Promise<never> {
-  for await (const told of lines<Told>("/api/events", { prefix: toBase64(prefix), revision }, signal)) {
-    take(told);
-    if (told.end !== null) throw new Error(told.end);
+  for await (const batch of lines<WatchBatch>("/api/events", { prefix: toBase64(prefix), revision }, signal)) {
+    receive(batch);
+    if (batch.end !== null) throw new Error(batch.end);
   }
   throw new Error("The watch has ended.");
 }
@@ -48,7 +48,7 @@ export class Rates {
   readonly ofKeys = element("div", { class: "rates" });
   readonly ofFolders = element("div", { class: "rates" });
   /** The changes of each key, for each second of the window. The present one is the first. */
-  private counts: { began: number; keys: Counts }[] = [];
+  private counts: { start: number; keys: Counts }[] = [];
 
   constructor(private readonly separator: Key) {}
 
@@ -65,7 +65,7 @@ export class Rates {
   /** Called once in a second. Returns the changes in the window, and its length. */
   draw(): { total: number; seconds: number } {
     const now = Date.now();
-    const seconds = Math.max(1, (now - (this.counts.at(-1)?.began ?? now)) / 1000);
+    const seconds = Math.max(1, (now - (this.counts.at(-1)?.start ?? now)) / 1000);
     const [keys, folders, groups]: [Counts, Counts, Counts] = [new Map(), new Map(), new Map()];
     for (const second of this.counts)
       for (const [key, { changes, bytes }] of second.keys) add(keys, key, changes, bytes);
@@ -75,7 +75,7 @@ export class Rates {
       const end = this.separator === "" ? -1 : folder.indexOf(this.separator, common.length);
       add(groups, end < 0 ? folder : folder.slice(0, end + this.separator.length), changes, bytes);
     }
-    this.counts = [{ began: now, keys: new Map() }, ...this.counts].slice(0, WINDOW_SECONDS);
+    this.counts = [{ start: now, keys: new Map() }, ...this.counts].slice(0, WINDOW_SECONDS);
     const folderLink = (prefix: Key) =>
       element("a", { href: `#/live?${query(prefix, this.separator)}` }, element("bdi", {}, show(prefix)));
     update(this.ofKeys, [
@@ -90,18 +90,18 @@ function ranking(
   counts: Counts,
   seconds: number,
   link: (key: Key) => HTMLElement,
-  head: string,
+  header: string,
   label: string,
 ): HTMLElement {
-  const most = [...counts].sort((a, b) => b[1].changes - a[1].changes).slice(0, RATES);
-  if (!most[0]) return quiet(`Nothing has changed in the last ${Math.round(seconds)} s.`);
-  const top = most[0][1].changes;
-  const rows = most.map(([key, { changes, bytes }]) => [
+  const ranked = [...counts].sort((a, b) => b[1].changes - a[1].changes).slice(0, RATES);
+  if (!ranked[0]) return quiet(`Nothing has changed in the last ${Math.round(seconds)} s.`);
+  const top = ranked[0][1].changes;
+  const rows = ranked.map(([key, { changes, bytes }]) => [
     link(key),
     share(changes, top, (changes / seconds).toFixed(1)),
     `${size(bytes / seconds)}/s`,
   ]);
-  return table([head, "Per second", "Values"], rows, label);
+  return table([header, "Per second", "Values"], rows, label);
 }
 
 /** The folder that a key is in; empty if there is none. */

@@ -1,6 +1,6 @@
 // What roles allow, and what a user sees who may not read all keys.
 
-import { ask, DENIED, Refused } from "./api.js";
+import { ApiError, DENIED, post } from "./api.js";
 import { element, problem } from "./element.js";
 import { fromBase64, type Key, show, toBase64 } from "./text.js";
 
@@ -31,7 +31,7 @@ export function range(permission: Permission): string {
   const prefix = prefixOf(key, end);
   if (end === "") return show(key);
   if (prefix !== undefined) return prefix === "" ? "all keys" : `${show(prefix)}*`;
-  return end === "\0" ? `${show(key)} and all keys behind it` : `${show(key)} to ${show(end)}`;
+  return end === "\0" ? `${show(key)} and all keys after it` : `${show(key)} to ${show(end)}`;
 }
 
 function link(permission: Permission): HTMLElement {
@@ -46,16 +46,16 @@ function link(permission: Permission): HTMLElement {
 
 /** Takes the place of the tree when the cluster refuses to list the keys. It leads to those that the user may read. */
 export async function refusal(error: unknown): Promise<HTMLElement> {
-  const isDenied = error instanceof Refused && error.status === DENIED;
+  const isDenied = error instanceof ApiError && error.status === DENIED;
   if (!isDenied) return element("div", { class: "tree refused" }, problem(error));
   // A role with these keys may be unknown here, because the cluster tells only some users about it.
-  const users = await ask<Users>("/api/users", {}).catch(() => undefined);
+  const users = await post<Users>("/api/users", {}).catch(() => undefined);
   const permissions = (users?.roles ?? []).flatMap((role) => role.permissions);
   const links = permissions.filter(({ access }) => access !== "write").map(link);
   return element(
     "div",
     { class: "tree refused", role: "alert" },
-    element("p", {}, "Your user may not list these keys."),
+    element("p", {}, "You do not have permission to list these keys."),
     element("p", {}, links.length > 0 ? "You may read:" : "Enter a prefix that you may read."),
     element("ul", {}, ...links.map((found) => element("li", {}, found))),
   );

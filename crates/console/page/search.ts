@@ -1,11 +1,11 @@
 // Finds a text in the names and values of keys. The console reads one page for each request, so the search can stop.
 
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { secondsSince, ticking } from "./clock.js";
 import { button, element, keyLink, problem } from "./element.js";
 import { counted, duration, fromBase64, type Key, number, parse, show, toBase64, utf8 } from "./text.js";
 
-export interface Wanted {
+export interface Query {
   text: Key;
   prefix: Key;
   inValues: boolean;
@@ -22,7 +22,7 @@ interface Found {
 /** Matches after which the user must ask for more. */
 const MATCHES = 100;
 
-export function searchAddress({ text, prefix, inValues, revision }: Wanted): string {
+export function searchAddress({ text, prefix, inValues, revision }: Query): string {
   const query = new URLSearchParams({ text: toBase64(text) });
   if (prefix !== "") query.set("prefix", toBase64(prefix));
   if (!inValues) query.set("names", "only");
@@ -38,14 +38,14 @@ export class Search {
   private readonly failure = element("div");
   private readonly control = button("Stop", () => (this.running ? this.running.abort() : void this.run()));
   private running: AbortController | undefined;
-  private readonly began = Date.now();
+  private readonly start = Date.now();
   private from: object | null = null;
   private searched = 0;
   private left = 0;
   readonly element: HTMLElement;
 
   constructor(
-    private readonly wanted: Wanted,
+    private readonly params: Query,
     private readonly signal: AbortSignal,
   ) {
     const progress = ticking(element("span", { class: "quiet" }), () => this.progress());
@@ -55,31 +55,31 @@ export class Search {
   }
 
   private progress(): string {
-    const { revision } = this.wanted;
+    const { revision } = this.params;
     const when =
-      revision > 0 ? `as of revision ${number(revision)}` : `begun ${duration(secondsSince(this.began))} ago`;
+      revision > 0 ? `as of revision ${number(revision)}` : `started ${duration(secondsSince(this.start))} ago`;
     return `${number(this.searched)} of ${counted(this.searched + this.left, "key")} searched, ${when}`;
   }
 
   private async run(): Promise<void> {
-    const { text, prefix, inValues, revision } = this.wanted;
-    const enough = this.list.childElementCount + MATCHES;
+    const { text, prefix, inValues, revision } = this.params;
+    const limit = this.list.childElementCount + MATCHES;
     this.running = new AbortController();
     const signal = AbortSignal.any([this.signal, this.running.signal]);
     [this.control.textContent, this.state.textContent] = ["Stop", "Searching…"];
     this.failure.replaceChildren();
     let isDone = false;
     try {
-      while (!isDone && this.list.childElementCount < enough) {
+      while (!isDone && this.list.childElementCount < limit) {
         const body = { text: toBase64(text), prefix: toBase64(prefix), in_values: inValues, revision, from: this.from };
-        this.add(await ask<Found>("/api/search", body, signal));
+        this.add(await post<Found>("/api/search", body, signal));
         isDone = this.from === null;
       }
     } catch (error) {
       if (!signal.aborted) this.failure.replaceChildren(problem(error));
     }
     this.running = undefined;
-    this.control.textContent = "Search on";
+    this.control.textContent = "Continue";
     this.control.hidden = isDone;
     const found = this.list.childElementCount;
     this.state.textContent = `${found === 1 ? "1 match" : `${number(found)} matches`}${isDone ? "." : " so far."}`;
@@ -89,7 +89,7 @@ export class Search {
     [this.searched, this.left, this.from] = [this.searched + searched, left, next];
     this.bar.max = Math.max(1, this.searched + left);
     this.bar.value = next === null ? this.bar.max : this.searched;
-    const { revision } = this.wanted;
+    const { revision } = this.params;
     const query = new URLSearchParams(revision > 0 ? { revision: String(revision) } : {});
     for (const { key, excerpt } of matches) {
       const value = excerpt !== null && element("bdi", { class: "quiet" }, excerpt || "in the value");
@@ -100,18 +100,19 @@ export class Search {
 
 export function searchView(query: URLSearchParams, go: (hash: string) => void, signal: AbortSignal): HTMLElement {
   const [text = "", prefix = ""] = ["text", "prefix"].map((name) => fromBase64(query.get(name) ?? ""));
-  const wanted = { text, prefix, inValues: !query.has("names"), revision: Number(query.get("revision") ?? 0) };
+  const params = { text, prefix, inValues: !query.has("names"), revision: Number(query.get("revision") ?? 0) };
   const field = (label: string, value: string, placeholder: string) =>
     element("input", { type: "search", value, spellcheck: "false", "aria-label": label, placeholder });
-  const what = field("Text", text.split("\\").map(show).join("\\"), "Text, such as checkout");
-  const where = field("Prefix", show(prefix), "Only below this prefix");
-  const inValues = element("input", { type: "checkbox", checked: wanted.inValues });
+  const textInput = field("Text", text.split("\\").map(show).join("\\"), "Text, such as checkout");
+  const prefixInput = field("Prefix", show(prefix), "Only below this prefix");
+  const inValues = element("input", { type: "checkbox", checked: params.inValues });
   const onsubmit = (event: Event) => {
     event.preventDefault();
-    go(searchAddress({ ...wanted, text: utf8(what.value), prefix: parse(where.value), inValues: inValues.checked }));
+    const entered = { text: utf8(textInput.value), prefix: parse(prefixInput.value), inValues: inValues.checked };
+    go(searchAddress({ ...params, ...entered }));
   };
   const label = element("label", {}, inValues, " Also in values");
-  const hint = "The console reads every key below the prefix, one page at a time. Names alone cost the cluster less.";
+  const hint = "The console reads every key below the prefix, one page at a time. Searching only names is cheaper.";
   return element(
     "div",
     { class: "sections" },
@@ -119,11 +120,11 @@ export function searchView(query: URLSearchParams, go: (hash: string) => void, s
     element(
       "form",
       { class: "bar", role: "search", onsubmit },
-      what,
-      where,
+      textInput,
+      prefixInput,
       label,
       element("button", { class: "main" }, "Find"),
     ),
-    text === "" ? element("p", { class: "quiet" }, hint) : new Search(wanted, signal).element,
+    text === "" ? element("p", { class: "quiet" }, hint) : new Search(params, signal).element,
   );
 }

@@ -23,11 +23,11 @@ function bytesOf(key: Key): Uint8Array {
 export function show(key: Key): string {
   if (PLAIN.test(key) && !key.endsWith(" ")) return key;
   const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
-  return key.replace(CHARACTER, (character, place: number) => {
+  return key.replace(CHARACTER, (character, offset: number) => {
     const text = decoder.decode(bytesOf(character));
     // A key may have the text \x41 in it, which `parse` would read as one byte.
-    const isLikeEscape = character === "\\" && /^\\x[0-9a-f]{2}/i.test(key.slice(place, place + 4));
-    const isLastSpace = character === " " && place === key.length - 1;
+    const isLikeEscape = character === "\\" && /^\\x[0-9a-f]{2}/i.test(key.slice(offset, offset + 4));
+    const isLastSpace = character === " " && offset === key.length - 1;
     return isLikeEscape || isLastSpace || INVISIBLE.test(text) ? escaped(character) : text;
   });
 }
@@ -74,14 +74,14 @@ export function duration(seconds: number): string {
 }
 
 /** The time of day, in the time zone of the reader. Without these options, the hours before 10 have one digit. */
-export function clockTime(given: string | number): string {
+export function clockTime(instant: string | number): string {
   const digits = { hour: "2-digit", minute: "2-digit", second: "2-digit" } as const;
-  return new Date(given).toLocaleTimeString("sv", { ...digits, timeZoneName: "short" });
+  return new Date(instant).toLocaleTimeString("sv", { ...digits, timeZoneName: "short" });
 }
 
 /** A time in RFC 3339 or in milliseconds, in the time zone of the reader. */
-export function time(given: string | number): string {
-  return `${new Date(given).toLocaleDateString("sv")} ${clockTime(given)}`;
+export function time(instant: string | number): string {
+  return `${new Date(instant).toLocaleDateString("sv")} ${clockTime(instant)}`;
 }
 
 /** The part of an address behind "?". */

@@ -1,10 +1,10 @@
 // Times as people type them, and the times of revisions, which only a backup knows.
 
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { pause } from "./clock.js";
 import { time } from "./text.js";
 
-const FORMS = 'Enter a revision, or a time such as 10:42, "yesterday 14:00", "2026-12-24 10:42 UTC" or "5m ago".';
+const USAGE = 'Enter a revision, or a time such as 10:42, "yesterday 14:00", "2026-12-24 10:42 UTC" or "5m ago".';
 const AGO = /^(\d+) ?(s|m|min|h|d) ago$/;
 const UNITS: Record<string, number> = { s: 1, m: 60, min: 60, h: 3600, d: 86400 };
 const CLOCK = /^(?:(\d{4}-\d\d-\d\d|yesterday|today)[ t])?(\d\d?):(\d\d)(:\d\d(?:\.\d+)?)? ?(z|utc|[+-]\d\d:\d\d)?$/;
@@ -18,13 +18,13 @@ function parseTime(typed: string): number {
   const text = typed.trim().toLowerCase();
   const [, count, unit] = AGO.exec(text) ?? [];
   if (unit) return Date.now() - Number(count) * (UNITS[unit] ?? 0) * 1000;
-  const [, day, hour, minute, seconds = ":00", given = ""] = CLOCK.exec(text) ?? [];
-  const zone = given === "z" || given === "utc" ? "Z" : given;
+  const [, day, hour, minute, seconds = ":00", offset = ""] = CLOCK.exec(text) ?? [];
+  const zone = offset === "z" || offset === "utc" ? "Z" : offset;
   const on = (date: string) => Date.parse(`${date}T${hour?.padStart(2, "0")}:${minute}${seconds}${zone}`);
   const daysAgo = (days: number) => on(new Date(Date.now() - days * DAY_MILLIS).toLocaleDateString("sv"));
   const last = () => [-1, 0, 1, 2].map(daysAgo).find((at) => at <= Date.now()) ?? Number.NaN;
   const at = day === "today" ? daysAgo(0) : day === "yesterday" ? daysAgo(1) : day ? on(day) : last();
-  if (!hour || Number.isNaN(at)) throw new Error(FORMS);
+  if (!hour || Number.isNaN(at)) throw new Error(USAGE);
   return at;
 }
 
@@ -34,27 +34,27 @@ export async function revisionOf(typed: string): Promise<{ revision: number; not
   const at = parseTime(typed);
   if (at > Date.now()) throw new Error(`${time(at)} is in the future.`);
   type Moment = { revision: number | null; edge: number | null; unsure: [number, number] | null };
-  const { revision, edge, unsure } = await ask<Moment>("/api/moment", { time: at });
+  const { revision, edge, unsure } = await post<Moment>("/api/moment", { time: at });
   if (revision === null) throw new Error(`The backup begins later, at ${time(edge ?? at)}.`);
   if (edge !== null)
-    return { revision, note: `The backup ends with it at ${time(edge)}, before the time that you entered.` };
-  const doubt = unsure
-    ? ` It may be another one: the backup has no exact times from ${unsure.map(time).join(" to ")}.`
+    return { revision, note: `The backup ends at ${time(edge)}, before the time that you entered.` };
+  const caveat = unsure
+    ? ` This may be inaccurate: the backup has no exact times from ${unsure.map(time).join(" to ")}.`
     : "";
-  return { revision, note: `The cluster had it at ${time(at)}.${doubt}` };
+  return { revision, note: `It was current at ${time(at)}.${caveat}` };
 }
 
 /** Calls each function with the time of its revision, if the backup has it. */
-export async function tellTimes(wanted: Map<number, (at: number) => void>, signal: AbortSignal): Promise<void> {
-  for (let attempt = 0; attempt < TIMES_ATTEMPTS && wanted.size > 0 && !signal.aborted; attempt += 1) {
+export async function fetchTimes(pending: Map<number, (at: number) => void>, signal: AbortSignal): Promise<void> {
+  for (let attempt = 0; attempt < TIMES_ATTEMPTS && pending.size > 0 && !signal.aborted; attempt += 1) {
     if (attempt > 0) await pause(TIMES_PAUSE_MILLIS, signal);
     // The page is useful without these times.
-    const times = await ask<Record<string, number>>("/api/times", { revisions: [...wanted.keys()] }, signal).catch(
+    const times = await post<Record<string, number>>("/api/times", { revisions: [...pending.keys()] }, signal).catch(
       () => ({}),
     );
     for (const [revision, at] of Object.entries(times)) {
-      wanted.get(Number(revision))?.(at);
-      wanted.delete(Number(revision));
+      pending.get(Number(revision))?.(at);
+      pending.delete(Number(revision));
     }
   }
 }

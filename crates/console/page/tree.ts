@@ -2,7 +2,7 @@
 //
 // The visible rows are read again and again. A watch would send every value of the cluster to the console.
 
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { Age, pause } from "./clock.js";
 import { element } from "./element.js";
 import { fromBase64, type Key, number, show, toBase64 } from "./text.js";
@@ -56,7 +56,7 @@ export interface Source {
   signal: AbortSignal;
 }
 
-function waiting(level: Level): Row {
+function pending(level: Level): Row {
   return { kind: "more", key: "", label: "Loading…", level, position: level.size + 1, isOpen: false };
 }
 
@@ -92,7 +92,7 @@ export class Tree {
         "aria-label": "Keys",
         onscroll: () => this.draw(),
         onkeydown: (event: KeyboardEvent) => this.press(event),
-        onclick: (event: MouseEvent) => this.activate(this.placeOf(event)),
+        onclick: (event: MouseEvent) => this.activate(this.rowIndex(event)),
       },
       this.space,
     );
@@ -102,7 +102,7 @@ export class Tree {
   /** Loads the first level. Fails if it cannot be read. */
   async start(): Promise<void> {
     const { prefix, revision, signal } = this.source;
-    const top = waiting({ prefix, depth: 0, size: 0, next: null });
+    const top = pending({ prefix, depth: 0, size: 0, next: null });
     this.rows.push(top);
     this.draw();
     await this.load(top);
@@ -125,7 +125,7 @@ export class Tree {
   private async refresh(): Promise<boolean> {
     const { prefix, signal } = this.source;
     if (!this.element.checkVisibility()) return false;
-    const { revision } = await ask<{ revision: number }>("/api/revisions", { key: toBase64(prefix) }, signal);
+    const { revision } = await post<{ revision: number }>("/api/revisions", { key: toBase64(prefix) }, signal);
     const visible = this.visible().filter((row) => isLoaded(row) || row.kind === "empty");
     const state = JSON.stringify([revision, visible.map((row) => row.key)]);
     if (state === this.refreshed) return true;
@@ -140,16 +140,16 @@ export class Tree {
   /** Reads a level from the row before its first visible one on. */
   private async refreshLevel(level: Level, visible: Row[]): Promise<void> {
     const { separator, signal } = this.source;
-    const own = this.rows.filter((row) => row.level === level && isLoaded(row));
+    const loaded = this.rows.filter((row) => row.level === level && isLoaded(row));
     const first = visible.find((row) => row.level === level);
-    const from = own[own.indexOf(first as Row) - 1]?.key ?? (level.prefix || "\0");
+    const from = loaded[loaded.indexOf(first as Row) - 1]?.key ?? (level.prefix || "\0");
     const body = {
       prefix: toBase64(level.prefix),
       separator: toBase64(separator),
       from: toBase64(from),
       is_short: true,
     };
-    this.merge(level, from, await ask<Page>("/api/keys", body, signal));
+    this.merge(level, from, await post<Page>("/api/keys", body, signal));
   }
 
   /** Replaces the rows of a level that a page covers. Rows that are still there keep what is open below them. */
@@ -177,13 +177,13 @@ export class Tree {
     const isBefore = ([row]: [Row, ...Row[]]) => isLoaded(row) && row.key < from;
     const after = groups.filter((group) => !isOld(group) && !isBefore(group) && group[0].kind !== "empty");
     const merged = [...groups.filter(isBefore), ...now, ...after];
-    if (merged.length === 0) merged.push([{ ...waiting(level), kind: "empty", label: "No keys" }]);
-    for (const [place, [row]] of merged.entries()) row.position = place + 1;
+    if (merged.length === 0) merged.push([{ ...pending(level), kind: "empty", label: "No keys" }]);
+    for (const [index, [row]] of merged.entries()) row.position = index + 1;
     level.size = merged.filter(([row]) => isLoaded(row)).length;
     const current = this.rows[this.current];
     this.rows = [this.rows.slice(0, start), merged.flat(), this.rows.slice(end)].flat();
-    const place = current ? this.rows.indexOf(current) : -1;
-    this.current = place >= 0 ? place : Math.min(this.current, this.rows.length - 1);
+    const index = current ? this.rows.indexOf(current) : -1;
+    this.current = index >= 0 ? index : Math.min(this.current, this.rows.length - 1);
     this.draw();
   }
 
@@ -204,12 +204,12 @@ export class Tree {
   }
 
   private async reveal(key: Key): Promise<void> {
-    const isOn = (row: Row) =>
+    const isOnPath = (row: Row) =>
       row.kind === "key" ? row.key === key : row.kind === "folder" && key.startsWith(row.key);
     while (true) {
-      const place = this.rows.findLastIndex(isOn);
-      const row = this.rows[place];
-      if (row?.kind === "key" && place !== this.current) this.move(place);
+      const index = this.rows.findLastIndex(isOnPath);
+      const row = this.rows[index];
+      if (row?.kind === "key" && index !== this.current) this.move(index);
       // The key is on a later page of its folder, or in none of these folders.
       if (row?.kind !== "folder" || row.isOpen) return;
       await this.open(row);
@@ -224,9 +224,9 @@ export class Tree {
         return [Object.assign(row, { kind: "failed", label: `${text} (click to try again)`, error })];
       })
       .then((rows) => {
-        const place = this.rows.indexOf(row);
+        const index = this.rows.indexOf(row);
         // Its folder may be closed by now.
-        if (place >= 0) this.replace(place, 1, rows);
+        if (index >= 0) this.replace(index, 1, rows);
         this.draw();
       });
     return row.loading;
@@ -235,7 +235,7 @@ export class Tree {
   private async read(top: Level): Promise<Row[]> {
     const { separator, revision, signal } = this.source;
     const body = { prefix: toBase64(top.prefix), separator: toBase64(separator), revision, from: top.next };
-    const page = await ask<Page>("/api/keys", body, signal);
+    const page = await post<Page>("/api/keys", body, signal);
     const rows: Row[] = [];
     let level = top;
     for (const prefix of page.opened.map(fromBase64)) {
@@ -245,9 +245,9 @@ export class Tree {
     for (const { key, is_folder } of page.children)
       rows.push(this.child(level, is_folder ? "folder" : "key", fromBase64(key)));
     // All keys of a folder may be deleted by now.
-    if (level.size === 0 && page.next === null) rows.push({ ...waiting(level), kind: "empty", label: "No keys" });
+    if (level.size === 0 && page.next === null) rows.push({ ...pending(level), kind: "empty", label: "No keys" });
     level.next = page.next;
-    return page.next === null ? rows : [...rows, waiting(level)];
+    return page.next === null ? rows : [...rows, pending(level)];
   }
 
   /** The next row of a level. */
@@ -259,25 +259,25 @@ export class Tree {
     return { kind, key, label, level, position: level.size, isOpen: false };
   }
 
-  private replace(place: number, removed: number, rows: Row[]): void {
-    this.rows.splice(place, removed, ...rows);
-    if (this.current >= place + removed) this.current += rows.length - removed;
-    else if (this.current >= place) this.current = rows.length > 0 ? place : place - 1;
+  private replace(index: number, removed: number, rows: Row[]): void {
+    this.rows.splice(index, removed, ...rows);
+    if (this.current >= index + removed) this.current += rows.length - removed;
+    else if (this.current >= index) this.current = rows.length > 0 ? index : index - 1;
   }
 
   private async open(folder: Row): Promise<void> {
     folder.isOpen = true;
-    const first = waiting({ prefix: folder.key, depth: folder.level.depth + 1, size: 0, next: null });
+    const first = pending({ prefix: folder.key, depth: folder.level.depth + 1, size: 0, next: null });
     this.replace(this.rows.indexOf(folder) + 1, 0, [first]);
     await this.load(first);
   }
 
   private close(folder: Row): void {
     folder.isOpen = false;
-    const place = this.rows.indexOf(folder);
-    let end = place + 1;
+    const index = this.rows.indexOf(folder);
+    let end = index + 1;
     while ((this.rows[end]?.level.depth ?? -1) > folder.level.depth) end += 1;
-    this.replace(place + 1, end - place - 1, []);
+    this.replace(index + 1, end - index - 1, []);
     this.draw();
   }
 
@@ -299,20 +299,20 @@ export class Tree {
     const before = this.lines;
     this.lines = new Map();
     for (const [offset, row] of this.rows.slice(first, last).entries()) {
-      const place = first + offset;
+      const index = first + offset;
       const { kind, isOpen, count, level } = row;
       const state = [
-        place,
+        index,
         kind,
         isOpen,
         count,
         level.next === null && level.size,
         row.position,
-        place === this.current,
+        index === this.current,
         row.key === this.selected,
       ].join();
       const old = before.get(row);
-      this.lines.set(row, old?.state === state ? old : { line: this.line(row, place), state });
+      this.lines.set(row, old?.state === state ? old : { line: this.line(row, index), state });
     }
     for (const [row, old] of before) if (this.lines.get(row) !== old) old.line.remove();
     let next = this.space.firstElementChild;
@@ -322,14 +322,14 @@ export class Tree {
     }
   }
 
-  private line(row: Row, place: number): HTMLElement {
+  private line(row: Row, index: number): HTMLElement {
     const isFolder = row.kind === "folder";
     const isSelected = row.kind === "key" && row.key === this.selected;
-    const classes = [row.kind, place === this.current && "current", isSelected && "selected"];
+    const classes = [row.kind, index === this.current && "current", isSelected && "selected"];
     const line = element(
       "div",
       {
-        id: `row-${place}`,
+        id: `row-${index}`,
         class: classes.filter(Boolean).join(" "),
         role: "treeitem",
         "aria-level": row.level.depth + 1,
@@ -342,7 +342,7 @@ export class Tree {
       element("span", { class: "label" }, row.label),
       isFolder && element("span", { class: "count" }, row.count === undefined ? "" : number(row.count)),
     );
-    line.style.top = `${place * ROW_PIXELS}px`;
+    line.style.top = `${index * ROW_PIXELS}px`;
     line.style.paddingInlineStart = `${row.level.depth * 16 + 26}px`;
     return line;
   }
@@ -366,28 +366,28 @@ export class Tree {
 
   private async readCounts(folders: Row[]): Promise<void> {
     const { revision, signal } = this.source;
-    const counts = await ask<number[]>(
+    const counts = await post<number[]>(
       "/api/counts",
       { prefixes: folders.map((row) => toBase64(row.key)), revision },
       signal,
     );
-    for (const [place, row] of folders.entries()) row.count = counts[place] ?? 0;
+    for (const [index, row] of folders.entries()) row.count = counts[index] ?? 0;
   }
 
   /** The row that was clicked. If it was drawn again during the click, only the place of the pointer tells which one. */
-  private placeOf(event: MouseEvent): number {
+  private rowIndex(event: MouseEvent): number {
     const line = (event.target as Element).closest("[role=treeitem]");
     if (line) return Number(line.id.slice("row-".length));
     return Math.floor((event.clientY - this.space.getBoundingClientRect().top) / ROW_PIXELS);
   }
 
-  private activate(place: number): void {
-    const row = this.rows[place];
+  private activate(index: number): void {
+    const row = this.rows[index];
     if (!row) return;
-    this.current = place;
+    this.current = index;
     if (row.kind === "folder") this.toggle(row);
     if (row.kind === "key") this.select(row.key);
-    if (row.kind === "failed") this.replace(place, 1, [waiting(row.level)]);
+    if (row.kind === "failed") this.replace(index, 1, [pending(row.level)]);
     this.draw();
   }
 
@@ -415,7 +415,7 @@ export class Tree {
       if (row.isOpen) this.move(this.current + 1);
       else this.toggle(row);
     } else if (event.key === "ArrowLeft" && row) {
-      const isAbove = (other: Row, place: number) => place < this.current && other.level.depth < row.level.depth;
+      const isAbove = (other: Row, index: number) => index < this.current && other.level.depth < row.level.depth;
       if (row.isOpen) this.toggle(row);
       else this.move(this.rows.findLastIndex(isAbove));
     } else if (event.key.length === 1) this.find(event.key);
@@ -424,15 +424,15 @@ export class Tree {
   }
 
   /** Moves to the next row that begins with the typed letters. */
-  private find(letter: string): void {
+  private find(char: string): void {
     const now = Date.now();
-    this.typed = now - this.typedAt < 800 ? this.typed + letter : letter;
+    this.typed = now - this.typedAt < 800 ? this.typed + char : char;
     this.typedAt = now;
     const start = this.typed.length === 1 ? this.current + 1 : this.current;
     const matches = (row: Row) => row.label.toLowerCase().startsWith(this.typed.toLowerCase());
-    const below = this.rows.findIndex((row, place) => place >= start && matches(row));
-    const place = below >= 0 ? below : this.rows.findIndex(matches);
-    if (place >= 0) this.move(place);
+    const below = this.rows.findIndex((row, index) => index >= start && matches(row));
+    const index = below >= 0 ? below : this.rows.findIndex(matches);
+    if (index >= 0) this.move(index);
   }
 
   private move(to: number): void {

@@ -1,6 +1,6 @@
 // Brings back the deleted keys of a prefix, after a preview. Keys that exist are never changed.
 
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { confirmation } from "./change.js";
 import { element, notify, quiet } from "./element.js";
 import { counted, fromBase64, type Key, number, show, toBase64 } from "./text.js";
@@ -20,32 +20,32 @@ const NAMES = 200;
 export function undelete(prefix: Key, revision: number, changed: () => void): Promise<void> {
   /** The revision of the cluster with which the preview has compared. */
   let shown = 0;
-  /** Goes through all pages. `tell` gets the progress. */
-  const pages = async (path: string, tell: (text: string) => void, signal: AbortSignal) => {
-    const sum = { names: [] as string[], keys: 0, existing: 0, withoutLease: 0 };
+  /** Goes through all pages. `report` gets the progress. */
+  const pages = async (path: string, report: (text: string) => void, signal: AbortSignal) => {
+    const totals = { names: [] as string[], keys: 0, existing: 0, withoutLease: 0 };
     let from: object | null = null;
     do {
       // A page that is being written is waited for, so that the count is right.
-      const page: Page = await ask<Page>(path, { prefix: toBase64(prefix), revision, shown, from }).catch((error) => {
-        if (path === "/api/undelete") error.message += ` At least ${counted(sum.keys, "key")} came back before.`;
+      const page: Page = await post<Page>(path, { prefix: toBase64(prefix), revision, shown, from }).catch((error) => {
+        if (path === "/api/undelete") error.message += ` At least ${counted(totals.keys, "key")} had been restored.`;
         throw error;
       });
       [shown, from] = [page.shown, page.next];
-      sum.names.push(...page.keys.slice(0, NAMES - sum.names.length));
-      sum.keys += page.keys.length;
-      sum.existing += page.existing;
-      sum.withoutLease += page.without_lease;
-      tell(`${counted(sum.keys, "deleted key")} so far, ${number(page.left)} left to look at…`);
+      totals.names.push(...page.keys.slice(0, NAMES - totals.names.length));
+      totals.keys += page.keys.length;
+      totals.existing += page.existing;
+      totals.withoutLease += page.without_lease;
+      report(`${counted(totals.keys, "deleted key")} so far, ${number(page.left)} left to check…`);
     } while (from !== null && !signal.aborted);
-    return { ...sum, isWhole: from === null };
+    return { ...totals, isDone: from === null };
   };
-  const preview = async (tell: (text: string) => void, signal: AbortSignal) => {
-    const { names, keys, existing, withoutLease } = await pages("/api/deleted", tell, signal);
+  const preview = async (report: (text: string) => void, signal: AbortSignal) => {
+    const { names, keys, existing, withoutLease } = await pages("/api/deleted", report, signal);
     const notes = [
-      existing > 0 && `Keys that exist now stay as they are: ${number(existing)}.`,
-      withoutLease > 0 && `Keys whose lease has ended, and keys of locks, stay deleted: ${number(withoutLease)}.`,
+      existing > 0 && `Existing keys, which are left unchanged: ${number(existing)}.`,
+      withoutLease > 0 && `Lock keys and keys whose lease has expired stay deleted: ${number(withoutLease)}.`,
     ].filter((note) => note !== false);
-    if (keys === 0) throw new Error(["There is no key to bring back.", ...notes].join(" "));
+    if (keys === 0) throw new Error(["There are no keys to restore.", ...notes].join(" "));
     const lines = names.map((name) => element("span", { class: "added" }, `+ ${show(fromBase64(name))}\n`));
     if (keys > names.length)
       lines.push(element("span", { class: "left-out" }, `and ${number(keys - names.length)} more`));
@@ -55,11 +55,11 @@ export function undelete(prefix: Key, revision: number, changed: () => void): Pr
       ...notes.map(quiet),
     ];
   };
-  const act = async (tell: (text: string) => void, signal: AbortSignal) => {
-    const { keys, isWhole } = await pages("/api/undelete", tell, signal);
-    notify(`${counted(keys, "key")} came back${isWhole ? "" : " before you stopped"}`);
+  const act = async (report: (text: string) => void, signal: AbortSignal) => {
+    const { keys, isDone } = await pages("/api/undelete", report, signal);
+    notify(`${counted(keys, "key")} restored${isDone ? "" : " before you stopped"}`);
     changed();
   };
-  const title = `Bring back the deleted keys ${prefix === "" ? "of the whole store" : `below ${show(prefix)}`}?`;
-  return confirmation({ title, action: "Bring back", isRisky: false, preview, act });
+  const title = `Restore the deleted keys ${prefix === "" ? "of the whole store" : `below ${show(prefix)}`}?`;
+  return confirmation({ title, action: "Restore", isRisky: false, preview, act });
 }

@@ -1,4 +1,4 @@
-export class Refused extends Error {
+export class ApiError extends Error {
     status;
     constructor(status, message) {
         super(message);
@@ -7,56 +7,56 @@ export class Refused extends Error {
 }
 export const COMPACTED = 410;
 export const DENIED = 403;
-const STORED = "token";
+const TOKEN_KEY = "token";
 export const hasSecret = () => /^#[^/]/.test(location.hash);
 async function send(path, body, signal) {
     const headers = {
         "content-type": "application/json",
-        authorization: `Bearer ${localStorage.getItem(STORED) ?? ""}`,
+        authorization: `Bearer ${localStorage.getItem(TOKEN_KEY) ?? ""}`,
     };
-    let answer;
+    let response;
     try {
-        answer = await fetch(path, { method: "POST", headers, body: JSON.stringify(body), signal: signal ?? null });
+        response = await fetch(path, { method: "POST", headers, body: JSON.stringify(body), signal: signal ?? null });
     }
     catch (error) {
         if (signal?.aborted)
             throw error;
-        throw new Refused(0, "The console does not answer. Start it again on the terminal.");
+        throw new ApiError(0, "The console is not responding. Restart it in the terminal.");
     }
-    if (answer.ok)
-        return answer;
-    const text = await answer.text();
+    if (response.ok)
+        return response;
+    const text = await response.text();
     let message = text.trim();
-    if (answer.headers.get("content-type")?.includes("json"))
+    if (response.headers.get("content-type")?.includes("json"))
         message = JSON.parse(text).error;
-    throw new Refused(answer.status, message);
+    throw new ApiError(response.status, message);
 }
 export async function open() {
     const opened = hasSecret() ? await exchange() : undefined;
-    return opened ?? ask("/api/about", {});
+    return opened ?? post("/api/about", {});
 }
 async function exchange() {
     const secret = location.hash.slice(1);
     history.replaceState(null, "", "#/keys");
     try {
-        const { token, about } = await ask("/api/session", { secret });
-        localStorage.setItem(STORED, token);
+        const { token, about } = await post("/api/session", { secret });
+        localStorage.setItem(TOKEN_KEY, token);
         return about;
     }
     catch (error) {
-        if (error instanceof Refused && error.status === 401)
+        if (error instanceof ApiError && error.status === 401)
             return undefined;
         throw error;
     }
 }
-export async function ask(path, body, signal) {
+export async function post(path, body, signal) {
     return (await send(path, body, signal)).json();
 }
 export async function* lines(path, body, signal) {
-    const answer = await send(path, body, signal);
-    if (!answer.body)
+    const response = await send(path, body, signal);
+    if (!response.body)
         return;
-    const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     let rest = "";
     while (true) {
         const { done, value } = await reader.read();

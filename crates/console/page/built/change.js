@@ -1,4 +1,4 @@
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { loading } from "./clock.js";
 import { differenceOf } from "./difference.js";
 import { button, element, notify, path, problem, quiet } from "./element.js";
@@ -8,11 +8,11 @@ export async function confirmation({ title, action, isRisky, preview, act }) {
     const dialog = element("dialog", { class: "change", "aria-labelledby": "change-title" });
     const ended = new Promise((resolve) => dialog.addEventListener("close", resolve));
     const message = element("div", {}, loading());
-    const tell = (text) => message.replaceChildren(quiet(text));
+    const report = (text) => message.replaceChildren(quiet(text));
     const write = async () => {
-        go.disabled = true;
+        submit.disabled = true;
         try {
-            await act(tell, closed.signal);
+            await act(report, closed.signal);
             dialog.close();
         }
         catch (error) {
@@ -22,15 +22,15 @@ export async function confirmation({ title, action, isRisky, preview, act }) {
                 throw error;
         }
     };
-    const go = button(action, () => void write(), { class: isRisky ? "risky" : "main", disabled: true });
+    const submit = button(action, () => void write(), { class: isRisky ? "risky" : "main", disabled: true });
     const cancel = button("Cancel", () => dialog.close(), { autofocus: true });
-    dialog.append(element("h2", { id: "change-title" }, title), message, element("div", { class: "bar end" }, cancel, go));
+    dialog.append(element("h2", { id: "change-title" }, title), message, element("div", { class: "bar end" }, cancel, submit));
     document.body.append(dialog);
     dialog.showModal();
-    preview(tell, closed.signal).then((parts) => {
+    preview(report, closed.signal).then((parts) => {
         message.replaceChildren();
         message.before(...parts);
-        go.disabled = false;
+        submit.disabled = false;
     }, (error) => message.replaceChildren(problem(error)));
     await ended;
     closed.abort();
@@ -38,15 +38,15 @@ export async function confirmation({ title, action, isRisky, preview, act }) {
 }
 function confirm(key, seen, to, title, changed) {
     const change = { key: toBase64(key), seen, to };
-    const read = (masked) => ask("/api/preview", { ...change, masked });
+    const read = (masked) => post("/api/preview", { ...change, masked });
     const preview = async () => {
-        const found = await read(!(typeof to === "object" && "text" in to));
+        const diff = await read(!(typeof to === "object" && "text" in to));
         const name = element("p", {}, element("code", {}, ...path(show(key))));
-        return [name, differenceOf(found, () => read(false)), ...(found.warning ? [problem(found.warning)] : [])];
+        return [name, differenceOf(diff, () => read(false)), ...(diff.warning ? [problem(diff.warning)] : [])];
     };
     const act = async () => {
-        const answer = await ask("/api/change", change);
-        notify(`Written as revision ${number(answer.revision)}`);
+        const response = await post("/api/change", change);
+        notify(`Written as revision ${number(response.revision)}`);
         changed();
     };
     const isRisky = to === "deleted";
@@ -56,11 +56,11 @@ export async function remove(key, seen, changed) {
     await confirm(key, seen, "deleted", "Delete this key?", changed);
 }
 export async function restore(key, revision, readableAt, changed) {
-    const now = await ask("/api/value", { key: toBase64(key) });
+    const current = await post("/api/value", { key: toBase64(key) });
     const title = `Return to revision ${number(revision)}?`;
-    await confirm(key, now?.mod_revision ?? 0, { revision: readableAt }, title, changed);
+    await confirm(key, current?.mod_revision ?? 0, { revision: readableAt }, title, changed);
 }
-function lineEnds(text) {
+function lineEnding(text) {
     if (!text.includes("\r"))
         return "\n";
     return /\r(?!\n)|(?<!\r)\n/.test(text) ? undefined : "\r\n";
@@ -96,15 +96,15 @@ export async function edit(key, changed) {
     let seen = 0;
     if (key !== null) {
         const body = { key: toBase64(key), revision: 0, format: "text", extent: { whole: true } };
-        const now = await ask("/api/value", body);
-        if (!now?.view.is_exact)
-            return notify("This key has changed since you looked at it. Open it again.");
-        text = now.view.text;
-        seen = now.mod_revision;
+        const current = await post("/api/value", body);
+        if (!current?.view.is_exact)
+            return notify("This key has changed since it was loaded. Open it again.");
+        text = current.view.text;
+        seen = current.mod_revision;
     }
-    const ends = lineEnds(text);
-    if (!ends)
-        return notify("This value has several kinds of line ends, which a text field would change.");
+    const lineEnd = lineEnding(text);
+    if (!lineEnd)
+        return notify("This value has mixed line endings, which the editor would not preserve.");
     const dialog = element("dialog", {
         class: "change",
         "aria-label": key === null ? "New key" : "Edit",
@@ -118,18 +118,18 @@ export async function edit(key, changed) {
         const target = key ?? parse(name.value);
         if (target === "")
             return name.focus();
-        const written = (isCompact && compact(field.value)) || field.value.replaceAll("\n", ends);
+        const newText = (isCompact && compact(field.value)) || field.value.replaceAll("\n", lineEnd);
         const title = key === null ? "Create this key?" : "Write this value?";
         const done = () => {
             dialog.close();
             changed(target);
         };
         dialog.classList.add("behind");
-        await confirm(target, seen, { text: written }, title, done);
+        await confirm(target, seen, { text: newText }, title, done);
         dialog.classList.remove("behind");
         field.focus();
     };
-    dialog.append(element("h2", {}, key === null ? "New key" : element("code", {}, ...path(show(key)))), ...(key === null ? [element("label", {}, "Key ", name)] : []), field, ...(isCompact ? [quiet("This JSON is stored in one line, and it will be written so.")] : []), element("div", { class: "bar end" }, button("Cancel", () => dialog.close()), button("Review…", () => void review(), { class: "main" })));
+    dialog.append(element("h2", {}, key === null ? "New key" : element("code", {}, ...path(show(key)))), ...(key === null ? [element("label", {}, "Key ", name)] : []), field, ...(isCompact ? [quiet("This JSON is stored on one line, and will be saved on one line.")] : []), element("div", { class: "bar end" }, button("Cancel", () => dialog.close()), button("Review…", () => void review(), { class: "main" })));
     document.body.append(dialog);
     dialog.showModal();
 }

@@ -11,17 +11,17 @@ function tick(ticking) {
         ticking.textContent = text;
 }
 setInterval(() => document.querySelectorAll("[data-ticks]").forEach(tick), 500);
-export function ticking(made, text) {
-    made.setAttribute("data-ticks", "");
-    texts.set(made, text);
-    tick(made);
-    return made;
+export function ticking(node, text) {
+    node.setAttribute("data-ticks", "");
+    texts.set(node, text);
+    tick(node);
+    return node;
 }
 export const secondsSince = (at) => Math.floor((Date.now() - at) / 1000);
 export function loading() {
-    const began = Date.now();
-    const late = () => `The cluster has not answered for ${duration(secondsSince(began))}.`;
-    return ticking(element("p", { class: "quiet" }, ""), () => (Date.now() - began < LIVE_MILLIS ? "Loading…" : late()));
+    const start = Date.now();
+    const late = () => `The cluster has not responded for ${duration(secondsSince(start))}.`;
+    return ticking(element("p", { class: "quiet" }, ""), () => (Date.now() - start < LIVE_MILLIS ? "Loading…" : late()));
 }
 export function pause(millis, signal) {
     return new Promise((resolve) => {
@@ -59,14 +59,14 @@ export class Age {
             return "";
         return `As of ${time(this.readAt)}, ${duration(secondsSince(this.readAt))} ago. ${this.error}`;
     }
-    async follow(refresh, signal, least = PAUSE_MILLIS) {
+    async follow(refresh, signal, minPause = PAUSE_MILLIS) {
         while (!signal.aborted) {
-            const began = Date.now();
-            let wait = least;
+            const start = Date.now();
+            let wait = minPause;
             try {
                 if ((await refresh()) !== false)
                     this.read();
-                wait = Math.max(least, Math.min(PAUSE_FACTOR * (Date.now() - began), PAUSE_MAX_MILLIS));
+                wait = Math.max(minPause, Math.min(PAUSE_FACTOR * (Date.now() - start), PAUSE_MAX_MILLIS));
             }
             catch (error) {
                 this.failed(error);
@@ -84,14 +84,14 @@ export function hasSelection(parent) {
 export function redraw(parent, draw) {
     const controls = () => [...parent.querySelectorAll(FOCUSABLE)];
     const tables = () => [...parent.querySelectorAll(".wide")];
-    const place = controls().indexOf(document.activeElement);
+    const index = controls().indexOf(document.activeElement);
     const scrolled = tables().map((table) => table.scrollLeft);
     draw();
     for (const [at, table] of tables().entries())
         if (scrolled[at])
             table.scrollLeft = scrolled[at];
-    if (place >= 0)
-        controls()[place]?.focus({ preventScroll: true });
+    if (index >= 0)
+        controls()[index]?.focus({ preventScroll: true });
 }
 export function update(parent, children) {
     const isSame = (child, at) => child.isEqualNode(parent.children[at] ?? null);

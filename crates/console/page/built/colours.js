@@ -10,9 +10,9 @@ function ofJson(text) {
     const parts = [];
     let end = 0;
     for (const match of text.matchAll(JSON_PART)) {
-        const [whole, string, colon] = match;
-        parts.push(text.slice(end, match.index), part(colon ? "name" : string ? "string" : "literal", whole));
-        end = match.index + whole.length;
+        const [token, string, colon] = match;
+        parts.push(text.slice(end, match.index), part(colon ? "name" : string ? "string" : "literal", token));
+        end = match.index + token.length;
     }
     return [...parts, text.slice(end)];
 }
@@ -29,10 +29,10 @@ function ofYaml(text) {
     });
 }
 export function coloured(text, syntax) {
-    const all = document.createDocumentFragment();
+    const fragment = document.createDocumentFragment();
     const parts = syntax === null || text.length > LENGTH_MAX ? [text] : syntax === "json" ? ofJson(text) : ofYaml(text);
-    for (const one of parts)
-        if (one !== "")
-            all.append(one);
-    return all;
+    for (const item of parts)
+        if (item !== "")
+            fragment.append(item);
+    return fragment;
 }

@@ -10,25 +10,25 @@ export function differenceOf(difference, unmasked) {
         return linesOf(difference);
     const reveal = async () => {
         const shown = await unmasked().then(linesOf, problem);
-        all.replaceWith(shown);
+        container.replaceWith(shown);
         shown.focus();
     };
     const note = quiet("The data of this Secret is hidden, and so are its changes.");
     const bar = element("div", { class: "bar" }, note, button("Show the secret", () => void reveal()));
-    const all = element("div", { class: "masked" }, difference.lines.length > 0 && linesOf(difference), bar);
-    return all;
+    const container = element("div", { class: "masked" }, difference.lines.length > 0 && linesOf(difference), bar);
+    return container;
 }
 function linesOf({ lines, is_cut, has_other_end }) {
-    const drawn = lines.map(({ mark, text }) => {
+    const spans = lines.map(({ mark, text }) => {
         const shown = mark === "@" ? counted(Number(text), "equal line") : `${mark} ${text.replace(INVISIBLE, codeOf)}`;
         return element("span", { class: CLASSES[mark] }, `${shown}\n`);
     });
-    const note = (text) => drawn.push(element("span", { class: "left-out" }, `${text}\n`));
+    const note = (text) => spans.push(element("span", { class: "left-out" }, `${text}\n`));
     if (has_other_end)
         note("only one of the values ends with a line break");
     if (is_cut)
         note("there are more differences, which are not shown");
-    if (drawn.length === 0)
-        return element("p", { class: "quiet" }, "The value is empty, or it stays the same.");
-    return element("pre", { class: "difference", tabindex: 0, role: "group", "aria-label": "Difference" }, ...drawn);
+    if (spans.length === 0)
+        return element("p", { class: "quiet" }, "The value is empty, or unchanged.");
+    return element("pre", { class: "difference", tabindex: 0, role: "group", "aria-label": "Difference" }, ...spans);
 }

@@ -1,16 +1,16 @@
 import { show, toBase64 } from "./text.js";
 export function element(name, properties = {}, ...children) {
-    const made = document.createElement(name);
+    const node = document.createElement(name);
     for (const [property, value] of Object.entries(properties)) {
         if (value === undefined || value === false || value === null)
             continue;
         if (property.startsWith("on"))
-            made.addEventListener(property.slice(2), value);
+            node.addEventListener(property.slice(2), value);
         else
-            made.setAttribute(property, value === true ? "" : String(value));
+            node.setAttribute(property, value === true ? "" : String(value));
     }
-    made.append(...children.filter((child) => child instanceof Node || (typeof child === "string" && child !== "")));
-    return made;
+    node.append(...children.filter((child) => child instanceof Node || (typeof child === "string" && child !== "")));
+    return node;
 }
 const PARTS_MAX = 200;
 export function path(name) {
@@ -30,23 +30,23 @@ export function choice(label, values, chosen, choose) {
     const options = values.map(([value, text]) => element("label", {}, element("input", { type: "radio", name, value, checked: value === chosen, onchange: () => choose(value) }), element("span", {}, text)));
     return element("div", { class: "choice", role: "radiogroup", "aria-label": label }, ...options);
 }
-export function table(heads, rows, label) {
+export function table(headers, rows, label) {
     const body = rows.map((row) => element("tr", {}, ...row.map((cell) => element("td", {}, cell))));
-    return element("div", { class: "wide", tabindex: 0, role: "group", "aria-label": label }, element("table", { "aria-label": label }, element("thead", {}, element("tr", {}, ...heads.map((head) => element("th", { scope: "col" }, head)))), element("tbody", {}, ...body)));
+    return element("div", { class: "wide", tabindex: 0, role: "group", "aria-label": label }, element("table", { "aria-label": label }, element("thead", {}, element("tr", {}, ...headers.map((header) => element("th", { scope: "col" }, header)))), element("tbody", {}, ...body)));
 }
 export function share(value, max, figure) {
     return element("span", { class: "share" }, element("meter", { min: 0, max, value, "aria-hidden": "true" }), figure);
 }
 const NOTICE_MILLIS = 5000;
-let hiding = 0;
+let hideTimer = 0;
 export function notify(text) {
     const notice = document.getElementById("notice");
     if (!notice)
         return;
     notice.textContent = text;
     notice.classList.add("shown");
-    clearTimeout(hiding);
-    hiding = window.setTimeout(() => notice.classList.remove("shown"), NOTICE_MILLIS);
+    clearTimeout(hideTimer);
+    hideTimer = window.setTimeout(() => notice.classList.remove("shown"), NOTICE_MILLIS);
 }
 export async function copy(text) {
     await navigator.clipboard.writeText(text);

@@ -1,4 +1,4 @@
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { Age, pause, update } from "./clock.js";
 import { element } from "./element.js";
 const PAUSE_MILLIS = 1000;
@@ -10,14 +10,14 @@ const BADGES = {
     unavailable: ["no writes", "bad"],
     unknown: ["health unknown", ""],
 };
-export const answers = (member) => member.responds;
+export const responds = (member) => member.responds;
 const opened = new Set();
-function paragraph(finding, place) {
+function paragraph(finding, index) {
     const { id, memberId, severity, summary, evidence, advice, command } = finding;
     const style = severity === "critical" ? "finding fault" : "finding";
     const cause = element("strong", {}, summary);
     const rest = [element("p", {}, evidence), element("p", {}, advice), element("code", {}, command)];
-    if (place === 0 && severity !== "note")
+    if (index === 0 && severity !== "note")
         return element("div", { class: style }, cause, ...rest);
     const key = `${id} ${memberId}`;
     const ontoggle = () => (details.open ? opened.add(key) : opened.delete(key));
@@ -28,16 +28,16 @@ function unknown(reason) {
     return element("p", { class: "note" }, element("strong", {}, "The health is not known."), ` ${reason}`);
 }
 function lines({ members, report }) {
-    const all = [...report.findings, ...report.notes].map(paragraph);
+    const nodes = [...report.findings, ...report.notes].map(paragraph);
     if (report.health !== "healthy")
-        all.unshift(element("p", { class: "verdict" }, report.summary));
+        nodes.unshift(element("p", { class: "verdict" }, report.summary));
     const unseen = report.unseen.filter(({ isEssential }) => isEssential).map(({ text }) => text);
     if (report.health === "unknown")
-        all.push(unknown(`Not seen: ${unseen.join(" ")}`));
+        nodes.push(unknown(`Not seen: ${unseen.join(" ")}`));
     const read = report.members[members.findIndex(({ is_read }) => is_read)];
     if (read && !["serving", "running", "unknown"].includes(read.state))
-        all.push(element("p", { class: "note" }, `This page reads from member ${read.id}, so its keys may be old.`));
-    return all;
+        nodes.push(element("p", { class: "note" }, `This page reads from member ${read.id}, so its keys may be stale.`));
+    return nodes;
 }
 class Health {
     samples = [];
@@ -72,7 +72,7 @@ class Health {
     }
     async read() {
         try {
-            const sample = { ...(await ask("/api/members", {})), at: Date.now() };
+            const sample = { ...(await post("/api/members", {})), at: Date.now() };
             this.error = undefined;
             if (this.samples.push(sample) > SAMPLES)
                 this.samples.shift();

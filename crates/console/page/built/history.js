@@ -1,17 +1,17 @@
-import { ask, COMPACTED, Refused } from "./api.js";
+import { ApiError, COMPACTED, post } from "./api.js";
 import { restore } from "./change.js";
 import { loading } from "./clock.js";
 import { differenceOf } from "./difference.js";
 import { button, element, problem, quiet } from "./element.js";
 import { number, size, time, toBase64 } from "./text.js";
-import { tellTimes } from "./time.js";
+import { fetchTimes } from "./time.js";
 const ENTRIES = 20;
 export class History {
     subject;
     list = element("ol", { class: "history" });
     end = element("div", { "aria-live": "polite" });
     element = element("section", { "aria-label": "History", tabindex: -1 }, this.list, this.end);
-    named = [];
+    managers = [];
     newest;
     untimed = new Map();
     isSampled = false;
@@ -24,29 +24,30 @@ export class History {
     }
     start() {
         this.list.replaceChildren();
-        this.named = [];
+        this.managers = [];
         this.newest = undefined;
         this.isSampled = false;
-        return this.more({ revision: this.subject.revision, in_backup: false });
+        return this.loadMore({ revision: this.subject.revision, in_backup: false });
     }
-    async more(from) {
+    async loadMore(from) {
         const { key, signal } = this.subject;
-        const wanted = this.list.childElementCount + ENTRIES;
-        let place = from;
+        const limit = this.list.childElementCount + ENTRIES;
+        let cursor = from;
         try {
             while (true) {
-                const searching = this.isThorough && place.revision > 0 ? quiet(`Searching at revision ${number(place.revision)}…`) : loading();
-                this.end.replaceChildren(place.in_backup ? quiet("Reading the backup…") : searching);
-                const body = { key: toBase64(key), from: place, is_thorough: this.isThorough };
-                const page = await ask("/api/history", body, signal);
-                this.add(page, place.in_backup);
-                if (page.next === null || this.list.childElementCount >= wanted)
+                const isSearching = this.isThorough && cursor.revision > 0;
+                const searching = isSearching ? quiet(`Searching at revision ${number(cursor.revision)}…`) : loading();
+                this.end.replaceChildren(cursor.in_backup ? quiet("Reading the backup…") : searching);
+                const body = { key: toBase64(key), from: cursor, is_thorough: this.isThorough };
+                const page = await post("/api/history", body, signal);
+                this.add(page, cursor.in_backup);
+                if (page.next === null || this.list.childElementCount >= limit)
                     return this.finish(page);
-                place = page.next;
+                cursor = page.next;
             }
         }
         catch (error) {
-            this.end.replaceChildren(problem(error), this.action("Try again", () => this.more(place)));
+            this.end.replaceChildren(problem(error), this.action("Try again", () => this.loadMore(cursor)));
         }
     }
     action(text, act) {
@@ -66,19 +67,19 @@ export class History {
             this.list.append(element("li", {}, line));
         }
         if (this.subject.about.has_backup && !inBackup)
-            void tellTimes(this.untimed, this.subject.signal);
+            void fetchTimes(this.untimed, this.subject.signal);
         this.untimed = new Map();
     }
     finish({ next, is_compacted }) {
         const parts = [];
         if (next !== null)
-            parts.push(this.action("Older revisions", () => this.more(next)));
+            parts.push(this.action("Older revisions", () => this.loadMore(next)));
         if (this.list.childElementCount === 0)
             parts.push(quiet("No revision of this key was found."));
         else if (!this.subject.about.has_backup)
-            parts.push(quiet("The cluster does not store when a change was made. With --backup, each one has its time."));
+            parts.push(quiet("The cluster does not record the time of a change. Use --backup to see the times."));
         if (is_compacted)
-            parts.push(quiet(this.gone("Older revisions were")));
+            parts.push(quiet(this.compactedNote("Older revisions were")));
         if (this.isSampled) {
             const search = () => {
                 this.isThorough = true;
@@ -89,21 +90,21 @@ export class History {
         }
         this.end.replaceChildren(...parts);
     }
-    gone(what) {
+    compactedNote(what) {
         return this.subject.about.has_backup
             ? `${what} removed by a compaction. The backup begins later, or has a gap.`
             : `${what} removed by a compaction. If you have a backup, start the console with --backup.`;
     }
-    who({ change }) {
+    author({ change }) {
         if (!change)
             return null;
         const isStale = (newer) => newer.time < change.time || (newer.time === change.time && newer.manager === change.manager);
-        for (const [newer, name] of this.named) {
+        for (const [newer, name] of this.managers) {
             if (isStale(newer))
                 name.replaceChildren(element("span", { class: "quiet" }, "writer not recorded"));
         }
         const name = element("span", {}, element("strong", {}, element("bdi", {}, change.manager)), !this.subject.about.has_backup && ` ${time(change.time)}`);
-        this.named.push([change, name]);
+        this.managers.push([change, name]);
         return name;
     }
     entry(entry, inBackup) {
@@ -117,37 +118,37 @@ export class History {
             if (details.open && content.childElementCount === 0)
                 void this.compare(entry, content);
         };
-        const details = element("details", { ontoggle }, element("summary", {}, element("span", { class: "quiet" }, `revision ${number(entry.revision)}`), element("span", {}, what), element("span", { class: "who" }, put && this.who(put), " ", when, inBackup && element("span", { class: "mode" }, "backup")), element("span", { class: "quiet" }, put && size(put.bytes))), content);
+        const details = element("details", { ontoggle }, element("summary", {}, element("span", { class: "quiet" }, `revision ${number(entry.revision)}`), element("span", {}, what), element("span", { class: "who" }, put && this.author(put), " ", when, inBackup && element("span", { class: "mode" }, "backup")), element("span", { class: "quiet" }, put && size(put.bytes))), content);
         return details;
     }
     async compare(entry, content) {
         const { key, signal } = this.subject;
         const put = entry.kind === "put" ? entry : undefined;
         const body = { key: toBase64(key), from: put?.version === 1 ? null : entry.revision - 1, to: put?.readable_at };
-        const waiting = loading();
-        const read = (masked) => ask("/api/difference", { ...body, masked }, signal);
-        content.replaceChildren(waiting, put ? this.actions(put) : "");
+        const spinner = loading();
+        const read = (masked) => post("/api/difference", { ...body, masked }, signal);
+        content.replaceChildren(spinner, put ? this.actions(put) : "");
         try {
-            waiting.replaceWith(differenceOf(await read(true), () => read(false)));
+            spinner.replaceWith(differenceOf(await read(true), () => read(false)));
             if (!put)
-                content.append(this.undoing(entry.revision - 1));
+                content.append(this.deletionActions(entry.revision - 1));
         }
         catch (error) {
-            const compacted = error instanceof Refused && error.status === COMPACTED;
-            waiting.replaceWith(compacted ? quiet(this.gone("The version before this one was")) : problem(error));
+            const compacted = error instanceof ApiError && error.status === COMPACTED;
+            spinner.replaceWith(compacted ? quiet(this.compactedNote("The version before this one was")) : problem(error));
         }
     }
-    undoing(before) {
+    deletionActions(before) {
         const { about, key, folderAddress, changed } = this.subject;
         return element("div", { class: "bar" }, element("a", { class: "button", href: folderAddress(before) }, "Show its folder before the deletion"), about.may_write && button("Restore the deleted value…", () => void restore(key, before, before, changed)));
     }
     actions(put) {
         const { about, key, revision, address, changed } = this.subject;
         const isPresent = revision === 0 && put === this.newest;
-        const restoring = about.may_write
+        const restoreAction = about.may_write
             ? button("Restore this version…", () => void restore(key, put.revision, put.readable_at, changed))
             : element("span", { class: "quiet" }, "To restore it from here, start the console with --write.");
         const link = element("a", { class: "button", href: address(put.readable_at) }, "Show this version");
-        return element("div", { class: "bar" }, link, !isPresent && restoring);
+        return element("div", { class: "bar" }, link, !isPresent && restoreAction);
     }
 }

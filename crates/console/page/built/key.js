@@ -1,4 +1,4 @@
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { edit, remove } from "./change.js";
 import { Age, hasSelection, loading, pause, redraw } from "./clock.js";
 import { coloured } from "./colours.js";
@@ -6,7 +6,7 @@ import { button, choice, copy, element, path, problem } from "./element.js";
 import { History } from "./history.js";
 import { leaseLink } from "./leases.js";
 import { number, show, size, time, toBase64 } from "./text.js";
-import { tellTimes } from "./time.js";
+import { fetchTimes } from "./time.js";
 const FORMATS = { text: "Text", json: "JSON", yaml: "YAML", hex: "Hex" };
 const FIRST_PAUSE_MILLIS = 1000;
 export class KeyPane {
@@ -37,12 +37,12 @@ export class KeyPane {
         const { key, signal } = this.subject;
         const isFirst = !this.element.contains(this.body);
         if (!isFirst) {
-            const now = await ask("/api/revisions", { key: toBase64(key) }, signal);
+            const now = await post("/api/revisions", { key: toBase64(key) }, signal);
             if (now.mod_revision === (this.shown?.mod_revision ?? 0))
                 return true;
             const isReading = this.tab === "history" && this.history?.isInUse;
             if (isReading || hasSelection(this.element) || document.querySelector("dialog")) {
-                this.age.failed("The key has changed since.");
+                this.age.failed("The key has since changed.");
                 this.update.hidden = false;
                 return false;
             }
@@ -70,7 +70,7 @@ export class KeyPane {
     }
     load(extent) {
         const { key, revision, signal } = this.subject;
-        return ask("/api/value", { key: toBase64(key), revision, format: this.format, extent }, signal);
+        return post("/api/value", { key: toBase64(key), revision, format: this.format, extent }, signal);
     }
     heading() {
         const name = show(this.subject.key);
@@ -79,10 +79,10 @@ export class KeyPane {
     draw() {
         const { shown } = this;
         const { revision } = this.subject;
-        const as_of = revision ? `as of revision ${number(revision)}` : "now";
+        const asOf = revision ? `as of revision ${number(revision)}` : "now";
         const revised = element("span", {}, `revision ${number(shown?.mod_revision ?? 0)}`);
         if (shown && this.subject.about.has_backup)
-            void tellTimes(new Map([[shown.mod_revision, (at) => revised.append(` of ${time(at)}`)]]), this.subject.signal);
+            void fetchTimes(new Map([[shown.mod_revision, (at) => revised.append(` of ${time(at)}`)]]), this.subject.signal);
         const facts = shown
             ? [
                 shown.change && `last recorded change by ${shown.change.manager}, ${time(shown.change.time)}`,
@@ -95,7 +95,7 @@ export class KeyPane {
                     : `changed ${shown.version === 2 ? "once" : `${number(shown.version - 1)} times`} since revision ${number(shown.create_revision)}`,
                 shown.lease && leaseLink(shown.lease, `lease ${shown.lease}`),
             ]
-            : [`This key does not exist ${as_of}.`];
+            : [`This key does not exist ${asOf}.`];
         const tabs = [
             ["value", "Value"],
             ["history", "History"],
@@ -128,7 +128,7 @@ export class KeyPane {
         }
         this.body.replaceChildren(this.history.element);
     }
-    async again(control) {
+    async reloadValue(control) {
         const before = this.shown?.mod_revision;
         this.shown = await this.load(this.extent);
         if (this.shown?.mod_revision !== before)
@@ -137,8 +137,8 @@ export class KeyPane {
         this.body.querySelector(control)?.focus();
     }
     async copyValue(view) {
-        const isPart = view.is_cut || view.is_secret;
-        const whole = isPart ? (await this.load({ ...this.extent, whole: true, masked: false }))?.view : view;
+        const isPartial = view.is_cut || view.is_secret;
+        const whole = isPartial ? (await this.load({ ...this.extent, whole: true, masked: false }))?.view : view;
         if (!whole || whole.is_cut)
             throw new Error("The whole value cannot be read. Nothing was copied.");
         await copy(whole.text);
@@ -147,11 +147,11 @@ export class KeyPane {
         const formats = view.formats.map((format) => [format, FORMATS[format]]);
         const choose = (format) => {
             this.format = format;
-            void this.again("[type=radio]:checked");
+            void this.reloadValue("[type=radio]:checked");
         };
         const extend = (extent, control) => {
             this.extent = { ...this.extent, ...extent };
-            void this.again(control);
+            void this.reloadValue(control);
         };
         const managed = element("input", {
             type: "checkbox",
@@ -159,7 +159,7 @@ export class KeyPane {
             onchange: () => extend({ managed: managed.checked }, "[type=checkbox]"),
         });
         return [
-            element("div", { class: "bar" }, formats.length > 1 && choice("Format", formats, view.format, choose), view.has_managed && view.format !== "hex" && element("label", {}, managed, " Managed fields"), view.is_cut && element("span", { class: "quiet" }, "This is only the beginning."), view.is_cut && !this.extent.whole && button("Show all of it", () => extend({ whole: true }, "pre")), view.is_secret &&
+            element("div", { class: "bar" }, formats.length > 1 && choice("Format", formats, view.format, choose), view.has_managed && view.format !== "hex" && element("label", {}, managed, " Managed fields"), view.is_cut && element("span", { class: "quiet" }, "The value is truncated."), view.is_cut && !this.extent.whole && button("Show all", () => extend({ whole: true }, "pre")), view.is_secret &&
                 button(`${this.extent.masked ? "Show" : "Hide"} the secret`, () => extend({ masked: !this.extent.masked }, ".reveal"), { class: "reveal" }), button("Copy value", () => void this.copyValue(view))),
             element("pre", { class: `value ${view.format}`, tabindex: 0, role: "group", "aria-label": "Value" }, view.text ? coloured(view.text, view.syntax) : "(empty)"),
         ];

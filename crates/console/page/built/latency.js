@@ -1,6 +1,6 @@
 import { update } from "./clock.js";
 import { element, quiet } from "./element.js";
-import { answers, health } from "./health.js";
+import { health, responds } from "./health.js";
 import { duration } from "./text.js";
 const SHORTEST_MILLIS = 60 * 1000;
 const SHOWN_MILLIS = 10 * 60 * 1000;
@@ -13,81 +13,81 @@ const points = new Map();
 health.listen(({ at, members }) => {
     const [previous, latest] = health.samples.slice(-2);
     for (const { id, metrics } of members) {
-        const own = (points.get(id) ?? []).filter((point) => point.at > at - SHOWN_MILLIS);
+        const series = (points.get(id) ?? []).filter((point) => point.at > at - SHOWN_MILLIS);
         const before = new Map(previous?.members.find((member) => member.id === id)?.metrics?.syncs);
         const since = (metrics?.syncs ?? []).map(([limit, count]) => [
             limit,
             count - (before.get(limit) ?? count),
         ]);
         const millis = latest && percentile(since);
-        if (millis !== undefined && own.at(-1)?.at !== at)
-            own.push({ at, millis });
-        points.set(id, own);
+        if (millis !== undefined && series.at(-1)?.at !== at)
+            series.push({ at, millis });
+        points.set(id, series);
     }
 }, new AbortController().signal);
 export function latency(signal) {
     const body = element("div", {}, quiet("Measuring…"));
     const age = health.listen((sample) => update(body, draw(sample, body.clientWidth)), signal);
-    const text = "The p99 of the time to sync the log, which each write waits for.";
+    const text = "The p99 latency of WAL fsync. Every write waits for an fsync.";
     return element("section", {}, element("h2", {}, "Write latency"), quiet(text), age, body);
 }
 function draw({ at, members }, available) {
-    if (members.some(answers) && !members.some(({ metrics }) => metrics))
+    if (members.some(responds) && !members.some(({ metrics }) => metrics))
         return [quiet("The members do not serve their metrics at their client URLs.")];
     const legend = members.map((member, line) => {
         const last = points.get(member.id)?.at(-1);
-        const now = last?.at === at ? `${shown(last.millis)} ms` : "no writes now";
-        const value = member.metrics ? now : answers(member) ? "no metrics" : "no answer";
+        const now = last?.at === at ? `${format(last.millis)} ms` : "no recent writes";
+        const value = member.metrics ? now : responds(member) ? "no metrics" : "no answer";
         return element("li", { class: `line-${line % 5}` }, `${member.name || member.id}: ${value}`);
     });
     const lines = members.map(({ id }) => points.get(id) ?? []);
     const width = Math.min(available || WIDTH_MAX, WIDTH_MAX);
-    const drawn = lines.flat().length > 0 ? plot(lines, at, width) : "Nothing was written since this page was opened.";
+    const chart = lines.flat().length > 0 ? plot(lines, at, width) : "Nothing was written since this page was opened.";
     return [
-        element("div", { class: "quiet" }, drawn),
+        element("div", { class: "quiet" }, chart),
         element("ul", { class: "legend", "aria-label": "Latest values" }, ...legend),
     ];
 }
 function plot(lines, now, width) {
     const highest = Math.max(1, ...lines.flat().map(({ millis }) => millis * 1.1));
     const power = 10 ** Math.floor(Math.log10(highest));
-    const most = power * ([1, 2, 4].find((step) => step * power >= highest) ?? 10);
+    const max = power * ([1, 2, 4].find((step) => step * power >= highest) ?? 10);
     const span = Math.max(SHORTEST_MILLIS, ...lines.flat().map(({ at }) => now - at));
     const x = (at) => (LEFT + (width - 4 - LEFT) * (1 - (now - at) / span)).toFixed(1);
-    const y = (millis) => TOP + (HEIGHT - BOTTOM - TOP) * (1 - millis / most);
-    const drawn = shape("svg", { viewBox: `0 0 ${width} ${HEIGHT}`, class: "plot", "aria-hidden": "true" });
-    for (const millis of [0, most / 2, most]) {
-        drawn.append(shape("line", { x1: LEFT, x2: width, y1: y(millis), y2: y(millis), class: "grid" }));
-        drawn.append(shape("text", { x: 0, y: y(millis) + 4 }, `${millis} ms`));
+    const y = (millis) => TOP + (HEIGHT - BOTTOM - TOP) * (1 - millis / max);
+    const chart = shape("svg", { viewBox: `0 0 ${width} ${HEIGHT}`, class: "plot", "aria-hidden": "true" });
+    for (const millis of [0, max / 2, max]) {
+        chart.append(shape("line", { x1: LEFT, x2: width, y1: y(millis), y2: y(millis), class: "grid" }));
+        chart.append(shape("text", { x: 0, y: y(millis) + 4 }, `${millis} ms`));
     }
-    for (const back of [span, span / 2])
-        drawn.append(shape("text", { x: x(now - back), y: HEIGHT - 3 }, `${duration(Math.round(back / 1000))} ago`));
-    for (const [line, own] of lines.entries()) {
-        const places = own.map((point) => `${x(point.at)},${y(point.millis).toFixed(1)}`);
-        drawn.append(shape("polyline", { points: [...places, places.at(-1) ?? ""].join(" "), class: `line-${line % 5}` }));
+    for (const ago of [span, span / 2])
+        chart.append(shape("text", { x: x(now - ago), y: HEIGHT - 3 }, `${duration(Math.round(ago / 1000))} ago`));
+    for (const [line, series] of lines.entries()) {
+        const coords = series.map((point) => `${x(point.at)},${y(point.millis).toFixed(1)}`);
+        chart.append(shape("polyline", { points: [...coords, coords.at(-1) ?? ""].join(" "), class: `line-${line % 5}` }));
     }
-    return drawn;
+    return chart;
 }
-const shown = (millis) => (millis < 10 ? millis.toFixed(1) : String(Math.round(millis)));
+const format = (millis) => (millis < 10 ? millis.toFixed(1) : String(Math.round(millis)));
 function shape(name, properties, text = "") {
-    const made = document.createElementNS("http://www.w3.org/2000/svg", name);
+    const node = document.createElementNS("http://www.w3.org/2000/svg", name);
     for (const [property, value] of Object.entries(properties))
-        made.setAttribute(property, String(value));
-    made.textContent = text;
-    return made;
+        node.setAttribute(property, String(value));
+    node.textContent = text;
+    return node;
 }
 function percentile(buckets) {
-    const all = buckets.at(-1)?.[1] ?? 0;
-    if (all <= 0)
+    const total = buckets.at(-1)?.[1] ?? 0;
+    if (total <= 0)
         return undefined;
-    const wanted = all * 0.99;
+    const target = total * 0.99;
     let [lower, below] = [0, 0];
     for (const [limit, count] of buckets) {
         const upper = Number(limit.replace("+Inf", "Infinity"));
-        if (count >= wanted) {
+        if (count >= target) {
             if (!Number.isFinite(upper))
                 return lower * 1000;
-            return (lower + ((upper - lower) * (wanted - below)) / (count - below)) * 1000;
+            return (lower + ((upper - lower) * (target - below)) / (count - below)) * 1000;
         }
         [lower, below] = [upper, count];
     }

@@ -1,35 +1,35 @@
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { confirmation } from "./change.js";
 import { section, ticking } from "./clock.js";
 import { button, element, keyLink, notify, quiet, table } from "./element.js";
 import { counted, duration, fromBase64, number, parse, show, toBase64 } from "./text.js";
 const REMEMBERED_MAX = 5000;
-const seen = new Map();
+const latest = new Map();
 export const leaseLink = (id, text = id) => element("a", { href: `#/leases/${id}` }, element("code", {}, text));
 function timeLeft({ id, seconds }) {
-    const [before, at] = [seen.get(id), Date.now()];
+    const [before, at] = [latest.get(id), Date.now()];
     const isRenewed = before !== undefined &&
         (before.isRenewed || seconds > before.seconds || (seconds === before.seconds && at - before.at > 4000));
-    if (seen.size > REMEMBERED_MAX)
-        seen.clear();
-    seen.set(id, { at, seconds, isRenewed });
+    if (latest.size > REMEMBERED_MAX)
+        latest.clear();
+    latest.set(id, { at, seconds, isRenewed });
     return ticking(element("span"), () => {
-        const last = seen.get(id) ?? { at, seconds, isRenewed };
+        const last = latest.get(id) ?? { at, seconds, isRenewed };
         const left = last.seconds - Math.floor((Date.now() - last.at) / 1000);
-        return left < 0 ? "ended, unless it was renewed" : `${duration(left)}${last.isRenewed ? ", was renewed" : ""}`;
+        return left < 0 ? "expired, unless it was renewed" : `${duration(left)}${last.isRenewed ? ", was renewed" : ""}`;
     });
 }
 export async function leases(signal) {
-    const { count, asked, soonest } = await ask("/api/leases", {}, signal);
+    const { count, asked, soonest } = await post("/api/leases", {}, signal);
     if (count === 0)
         return [quiet("There are no leases.")];
     const rows = soonest.map((lease) => [leaseLink(lease.id), timeLeft(lease), duration(lease.granted_seconds)]);
-    const which = asked < count ? `These end first among ${number(asked)} of them:` : "Those that end first:";
-    return [quiet(`${counted(count, "lease")}. ${which}`), table(["Lease", "Ends in", "Granted for"], rows, "Leases")];
+    const caption = asked < count ? `Next to expire, of ${number(asked)} checked:` : "Next to expire:";
+    return [quiet(`${counted(count, "lease")}. ${caption}`), table(["Lease", "Ends in", "Granted for"], rows, "Leases")];
 }
 function keysOf({ count, keys }) {
     if (count === null)
-        return [quiet("It has too many keys to list them.")];
+        return [quiet("It has too many keys to list.")];
     const items = keys.map((key) => element("li", {}, keyLink(fromBase64(key))));
     return [
         quiet(`It has ${counted(count, "key")}${count > keys.length ? `. These are the first ${keys.length}:` : "."}`),
@@ -38,59 +38,59 @@ function keysOf({ count, keys }) {
 }
 function revoke(id) {
     const preview = async () => {
-        const lease = await ask("/api/lease", { id });
+        const lease = await post("/api/lease", { id });
         if (!lease)
-            throw new Error("This lease has ended.");
-        const text = "Its keys are deleted, and its locks go to the next client. Its own client may go on as if it held them.";
+            throw new Error("This lease has expired or was revoked.");
+        const text = "Its keys are deleted, and its locks pass to the next client. Its owner may still act as if it held them.";
         return [element("p", {}, text), ...keysOf(lease)];
     };
     const act = async () => {
-        await ask("/api/revoke", { id });
+        await post("/api/revoke", { id });
         notify("The lease was revoked");
     };
     return confirmation({ title: `Revoke the lease ${id}?`, action: "Revoke", isRisky: true, preview, act });
 }
-function revoking(about, id) {
+function revokeControl(about, id) {
     return about.may_write
         ? element("div", { class: "bar" }, button("Revoke the lease…", () => void revoke(id), { class: "risky", "data-lease": id }))
-        : element("p", { class: "quiet" }, "This command ends the lease, and deletes its keys: ", element("code", {}, `${about.etcdctl} lease revoke ${id}`));
+        : element("p", { class: "quiet" }, "This command revokes the lease, and deletes its keys: ", element("code", {}, `${about.etcdctl} lease revoke ${id}`));
 }
 async function lease(about, id, signal) {
-    const found = await ask("/api/lease", { id }, signal);
+    const found = await post("/api/lease", { id }, signal);
     if (!found)
-        return [element("p", {}, "This lease has ended, or it never existed.")];
+        return [element("p", {}, "This lease has expired, was revoked, or never existed.")];
     const times = element("p", {}, `Granted for ${duration(found.granted_seconds)}. Ends in `, timeLeft(found), ".");
-    return [times, ...keysOf(found), revoking(about, found.id)];
+    return [times, ...keysOf(found), revokeControl(about, found.id)];
 }
 function lock(about, { name, count, queue }) {
     const title = show(fromBase64(name));
     const heading = element("h3", {}, element("bdi", {}, title));
     if (queue.length === 0)
-        return element("div", {}, heading, quiet(`It has ${counted(count, "key")}, too many to sort them.`));
+        return element("div", {}, heading, quiet(`It has ${counted(count, "key")}, too many to sort.`));
     const isElection = queue.some(({ value }) => value !== "");
-    const rows = queue.map(({ key, create_revision, value, lease: own }, place) => [
-        place > 0 ? `waits, number ${place}` : element("span", { class: "state good" }, isElection ? "leader" : "holder"),
+    const rows = queue.map(({ key, create_revision, value, lease: held }, index) => [
+        index > 0 ? `waiting (#${index})` : element("span", { class: "state good" }, isElection ? "leader" : "holder"),
         keyLink(fromBase64(key)),
         ...(isElection ? [element("bdi", {}, show(fromBase64(value)))] : []),
         `revision ${number(create_revision)}`,
-        own ? leaseLink(own.id) : "none",
-        own ? timeLeft(own) : "never",
+        held ? leaseLink(held.id) : "none",
+        held ? timeLeft(held) : "never",
     ]);
-    const heads = ["Place", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Ends in"];
+    const headers = ["Place", "Key", ...(isElection ? ["Value"] : []), "Since", "Lease", "Ends in"];
     const holder = queue[0]?.lease;
     const next = holder
-        ? `It is free when the ${isElection ? "leader" : "holder"} gives it up, or when its lease ends. A lease that is renewed has a client that still runs.`
+        ? `It is released when the ${isElection ? "leader" : "holder"} gives it up, or when its lease expires. If the lease is being renewed, its client is still running.`
         : "The first key has no lease, so it stays until somebody deletes it.";
     const mayBlock = count > 1 || queue[0]?.key === name;
-    return element("div", { class: "lock" }, heading, table(heads, rows, `Queue of ${title}`), count > queue.length && quiet(`${number(count - queue.length)} more wait.`), mayBlock && quiet(next), mayBlock && holder && revoking(about, holder.id));
+    return element("div", { class: "lock" }, heading, table(headers, rows, `Queue of ${title}`), count > queue.length && quiet(`${number(count - queue.length)} more waiting.`), mayBlock && quiet(next), mayBlock && holder && revokeControl(about, holder.id));
 }
 async function locks(about, name, signal) {
     const body = { name: name === undefined ? null : toBase64(name) };
-    const { locks: all, is_cut } = await ask("/api/locks", body, signal);
+    const { locks: all, is_cut } = await post("/api/locks", body, signal);
     all.sort((a, b) => b.count - a.count);
-    const none = name === undefined ? "No lock and no election was found." : "Nobody holds this lock, or waits for it.";
+    const none = name === undefined ? "No locks or elections were found." : "No client holds or awaits this lock.";
     return [
-        ...(all.length > 0 ? all.map((one) => lock(about, one)) : [quiet(none)]),
+        ...(all.length > 0 ? all.map((item) => lock(about, item)) : [quiet(none)]),
         ...(is_cut ? [quiet("There may be more. Enter the name of a lock to see it.")] : []),
     ];
 }
@@ -100,7 +100,7 @@ export function leasesView(about, id, name, signal) {
         value: id || show(name ?? ""),
         spellcheck: "false",
         "aria-label": "Lease or lock",
-        placeholder: "The id of a lease, or the name of a lock",
+        placeholder: "Lease ID or lock name",
     });
     const go = (hash) => {
         location.hash = field.value ? hash : "#/leases";

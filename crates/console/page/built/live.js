@@ -14,7 +14,7 @@ export class Live {
     pause;
     paused = new AbortController();
     isRunning = false;
-    waiting = [];
+    pending = [];
     timer = 0;
     next = 0;
     constructor(prefix, separator, signal) {
@@ -44,16 +44,16 @@ export class Live {
         this.isRunning = true;
         this.pause.textContent = "Pause";
         this.state.textContent = "Connecting…";
-        const error = await watch(this.prefix, this.next, (told) => this.take(told), signal).catch((end) => end);
+        const error = await watch(this.prefix, this.next, (batch) => this.receive(batch), signal).catch((end) => end);
         this.isRunning = false;
         clearInterval(this.timer);
         this.timer = 0;
         this.drawEvents();
-        this.rates.clear("Not known, because nothing is watched.");
+        this.rates.clear("Unknown, because the watch is not running.");
         this.pause.textContent = "Continue";
-        this.state.replaceChildren(signal.aborted ? "Paused. The events of the pause will follow." : problem(error));
+        this.state.replaceChildren(signal.aborted ? "Paused. Missed events appear on resume." : problem(error));
     }
-    take({ events, revision, end }) {
+    receive({ events, revision, end }) {
         if (revision > 0)
             this.next = revision + 1;
         if (this.timer === 0 && end === null) {
@@ -62,9 +62,9 @@ export class Live {
         }
         for (const event of events) {
             this.rates.count(event);
-            this.waiting.unshift({ event, at: Date.now() });
-            if (this.waiting.length > EVENTS)
-                this.waiting.length = EVENTS;
+            this.pending.unshift({ event, at: Date.now() });
+            if (this.pending.length > EVENTS)
+                this.pending.length = EVENTS;
         }
     }
     draw() {
@@ -75,11 +75,11 @@ export class Live {
     drawEvents() {
         const history = query("", this.separator);
         history.set("tab", "history");
-        const rows = this.waiting.map(({ event, at }) => {
+        const rows = this.pending.map(({ event, at }) => {
             const what = event.is_deletion ? "deleted" : event.is_creation ? "created" : "changed";
             return element("li", { class: what }, element("time", {}, clockTime(at)), element("span", { class: "what" }, what), keyLink(fromBase64(event.key), history), element("span", { class: "quiet" }, event.is_deletion ? "" : size(event.bytes)));
         });
-        this.waiting = [];
+        this.pending = [];
         this.list.prepend(...rows);
         while (this.list.childElementCount > EVENTS)
             this.list.lastElementChild?.remove();

@@ -11,9 +11,9 @@ function rates(counters) {
     const sums = new Map();
     const now = health.samples.at(-1);
     for (const { id, metrics } of now?.members ?? []) {
-        const own = (sample) => sample.members.find((member) => member.id === id)?.metrics;
-        const first = health.samples.find(own);
-        const old = first && own(first);
+        const metricsOf = (sample) => sample.members.find((member) => member.id === id)?.metrics;
+        const first = health.samples.find(metricsOf);
+        const old = first && metricsOf(first);
         if (!now || !metrics || !old || first === now)
             continue;
         const before = new Map(counters(old));
@@ -26,26 +26,26 @@ function rates(counters) {
     return sums;
 }
 const names = (members) => members.map(({ name, id }) => name || id).join(", ");
-const most = (all) => [...all]
+const topRates = (all) => [...all]
     .filter(([, rate]) => rate > 0)
     .sort((a, b) => b[1] - a[1])
     .slice(0, ROWS);
 function gaps(members, what) {
-    const ofEtcd = members.filter(({ metrics }) => metrics?.is_etched === false);
-    const silent = members.filter(({ metrics }) => !metrics);
+    const onEtcd = members.filter(({ metrics }) => metrics?.is_etched === false);
+    const missing = members.filter(({ metrics }) => !metrics);
     return [
-        ...(ofEtcd.length > 0 ? [quiet(`etcd cannot tell ${what} (${names(ofEtcd)}).`)] : []),
-        ...(silent.length > 0 ? [quiet(`There are no metrics from ${names(silent)}.`)] : []),
+        ...(onEtcd.length > 0 ? [quiet(`etcd does not report ${what} (${names(onEtcd)}).`)] : []),
+        ...(missing.length > 0 ? [quiet(`There are no metrics from ${names(missing)}.`)] : []),
     ];
 }
 function clients({ members }) {
-    const notes = gaps(members, "which client sends the requests. The calls and keys below may lead to it");
+    const notes = gaps(members, "which client sends the requests. The calls and keys below may identify it");
     if (!members.some(({ metrics }) => metrics?.is_etched))
         return notes;
     const [requests, received, sent] = ["requests", "received_bytes", "sent_bytes"].map((name) => rates((metrics) => Object.entries(metrics.clients).map(([address, client]) => [address, client[name]])));
     if (!requests || !received || !sent)
         return [quiet("Measuring…")];
-    const addresses = new Set([requests, sent, received].flatMap((all) => most(all).map(([address]) => address)));
+    const addresses = new Set([requests, sent, received].flatMap((all) => topRates(all).map(([address]) => address)));
     const top = Math.max(1, ...requests.values());
     const rows = [...addresses].map((address) => [
         element("code", {}, address),
@@ -53,15 +53,15 @@ function clients({ members }) {
         `${size(received.get(address) ?? 0)}/s`,
         `${size(sent.get(address) ?? 0)}/s`,
     ]);
-    const note = quiet("A client is an address. This console is one of them.");
-    return [table(["Client", "Requests per second", "It sends", "It receives"], rows, "Clients"), note, ...notes];
+    const note = quiet("Clients are identified by address. This console is one of them.");
+    return [table(["Client", "Requests per second", "Sent", "Received"], rows, "Clients"), note, ...notes];
 }
 function calls() {
     const all = rates((metrics) => Object.entries(metrics.calls));
     if (!all)
         return [quiet("Measuring…")];
     const top = Math.max(1, ...all.values());
-    const rows = most(all).map(([name, rate]) => [name, share(rate, top, rate.toFixed(1))]);
+    const rows = topRates(all).map(([name, rate]) => [name, share(rate, top, rate.toFixed(1))]);
     return [rows.length > 0 ? table(["Call", "Per second"], rows, "Calls") : quiet("The metrics show no calls.")];
 }
 function watchers({ members }) {
@@ -80,7 +80,7 @@ function watchers({ members }) {
             number(pending_events),
         ]);
     });
-    const heads = ["Client", "Member", "Watchers", "Behind by", "Events not read"];
+    const heads = ["Client", "Member", "Watchers", "Behind by", "Pending events"];
     const none = members.some(({ metrics }) => metrics) ? [quiet("No watcher is behind.")] : [];
     return [
         ...(rows.length > 0 ? [table(heads, rows, "Watchers that are behind")] : none),
@@ -91,7 +91,7 @@ async function countKeys(keys, signal) {
     keys.clear("Connecting…");
     while (!signal.aborted) {
         let timer = 0;
-        const take = ({ events, end }) => {
+        const receive = ({ events, end }) => {
             if (timer === 0 && end === null) {
                 timer = window.setInterval(() => keys.draw(), 1000);
                 keys.draw();
@@ -99,9 +99,9 @@ async function countKeys(keys, signal) {
             for (const event of events)
                 keys.count(event);
         };
-        const error = await watch("", 0, take, signal).catch((end) => end);
+        const error = await watch("", 0, receive, signal).catch((end) => end);
         clearInterval(timer);
-        keys.clear(`All keys cannot be watched. ${error.message} Live counts the keys of one prefix.`);
+        keys.clear(`Cannot watch all keys. ${error.message} Use the Live tab to watch one prefix.`);
         await pause(RETRY_MILLIS, signal);
     }
 }

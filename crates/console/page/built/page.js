@@ -1,4 +1,4 @@
-import { hasSecret, open, Refused } from "./api.js";
+import { ApiError, hasSecret, open } from "./api.js";
 import { edit } from "./change.js";
 import { clusterView } from "./cluster.js";
 import { button, element, notify, problem } from "./element.js";
@@ -29,10 +29,10 @@ function separatorOf({ query }) {
     return separator === null ? {} : { separator };
 }
 function address(key, query) {
-    const kept = new URLSearchParams(query);
-    kept.delete("tab");
+    const params = new URLSearchParams(query);
+    params.delete("tab");
     const path = key === undefined ? "" : `/${encodeURIComponent(toBase64(key))}`;
-    return `#/keys${path}${kept.size > 0 ? `?${kept}` : ""}`;
+    return `#/keys${path}${params.size > 0 ? `?${params}` : ""}`;
 }
 class Keys {
     about;
@@ -75,7 +75,7 @@ class Keys {
                 if (!tree.isEmpty || prefix === "" || prefix.includes(parse(separator)))
                     return;
                 const search = new Search({ text: prefix, prefix: "", inValues: false, revision }, signal);
-                const title = element("h2", {}, "No key begins with this. These names contain it:");
+                const title = element("h2", {}, "No key has this prefix. These keys contain it:");
                 tree.element.replaceWith(element("div", { class: "tree refused" }, title, search.element));
                 tree.age.element.remove();
             };
@@ -123,7 +123,7 @@ class Keys {
             revision,
             address: at,
             folderAddress,
-            changed: () => this.again(at(0)),
+            changed: () => this.reload(at(0)),
             signal: keyRequests.signal,
         };
         const pane = new KeyPane(subject, tab);
@@ -140,7 +140,7 @@ class Keys {
         else
             location.hash = hash;
     }
-    again(hash) {
+    reload(hash) {
         this.source = "";
         this.go(hash);
     }
@@ -154,7 +154,7 @@ class Keys {
             "aria-label": "Prefix",
             placeholder: "A prefix such as /registry/pods, or a part of a name",
         });
-        const between = element("input", {
+        const sepField = element("input", {
             type: "text",
             class: "separator",
             value: separator,
@@ -179,28 +179,28 @@ class Keys {
             const query = new URLSearchParams();
             if (field.value)
                 query.set("prefix", toBase64(parse(field.value)));
-            if (between.value !== "/")
-                query.set("separator", between.value);
+            if (sepField.value !== "/")
+                query.set("separator", sepField.value);
             if (this.moment.revision > 0)
                 query.set("revision", String(this.moment.revision));
-            this.again(address(undefined, query));
+            this.reload(address(undefined, query));
         };
         const back = () => {
             at.value = "";
             void submit();
         };
         const search = () => this.go(searchAddress({ text: utf8(field.value), prefix: "", inValues: true, revision }));
-        return element("form", { class: "tools", role: "search", onsubmit: submit }, field, element("label", {}, "Separator ", between), element("label", {}, "Revision or time ", at), element("button", { class: "main" }, "Show"), button("Find anywhere", search), this.about.may_write &&
+        return element("form", { class: "tools", role: "search", onsubmit: submit }, field, element("label", {}, "Separator ", sepField), element("label", {}, "Revision or time ", at), element("button", { class: "main" }, "Show"), button("Find anywhere", search), this.about.may_write &&
             revision === 0 &&
-            button("New key…", () => void edit(null, (key) => this.again(address(key, new URLSearchParams(separatorOf(route())))))), revision > 0 &&
+            button("New key…", () => void edit(null, (key) => this.reload(address(key, new URLSearchParams(separatorOf(route())))))), revision > 0 &&
             element("p", { class: "past" }, `These are the keys as of revision ${number(revision)}. `, this.moment.revision === revision && `${this.moment.note} `, button("Back to now", back), " ", this.about.may_write
-                ? button("Bring back deleted keys…", () => void undelete(prefix, revision, back))
-                : "To bring back deleted keys, start the console with --write."), failure);
+                ? button("Restore deleted keys…", () => void undelete(prefix, revision, back))
+                : "To restore deleted keys, start the console with --write."), failure);
     }
 }
-function help(prefix, named) {
-    return element("div", { class: "help" }, element("h1", {}, "Choose a key"), element("p", {}, "You see its value here, and under History who changed it and how it was before."), element("p", {}, "To find a deleted key, enter its whole name above, or an earlier revision."), prefix !== "" &&
-        element("p", {}, element("a", { href: named }, "History of the key ", element("bdi", {}, show(prefix)))));
+function help(prefix, keyHref) {
+    return element("div", { class: "help" }, element("h1", {}, "Choose a key"), element("p", {}, "Its value appears here. History shows its earlier values and who changed them."), element("p", {}, "To find a deleted key, enter its full name above, or an earlier revision."), prefix !== "" &&
+        element("p", {}, element("a", { href: keyHref }, "History of the key ", element("bdi", {}, show(prefix)))));
 }
 async function main() {
     addEventListener("hashchange", () => hasSecret() && location.reload());
@@ -208,7 +208,7 @@ async function main() {
         if (event.reason?.name === "AbortError")
             return event.preventDefault();
         notify(event.reason instanceof Error ? event.reason.message : String(event.reason));
-        if (event.reason instanceof Refused)
+        if (event.reason instanceof ApiError)
             event.preventDefault();
     });
     const view = document.getElementById("view");
@@ -221,10 +221,10 @@ async function main() {
         return;
     }
     const user = about.user === null ? "" : `${about.user} at `;
-    const place = document.getElementById("about");
+    const header = document.getElementById("about");
     const state = element("span");
     const more = about.endpoints.length > 1 ? ` and ${about.endpoints.length - 1} more` : "";
-    place?.append(element("span", { title: about.endpoints.join(", ") }, `${user}${about.endpoints[0]}${more}`), element("span", { class: about.may_write ? "mode writes" : "mode" }, about.may_write ? "may write" : "read only"), state);
+    header?.append(element("span", { title: about.endpoints.join(", ") }, `${user}${about.endpoints[0]}${more}`), element("span", { class: about.may_write ? "mode writes" : "mode" }, about.may_write ? "writable" : "read only"), state);
     let keys;
     let running = new AbortController();
     const go = (hash) => {
@@ -237,10 +237,10 @@ async function main() {
         const now = route();
         running.abort();
         running = new AbortController();
-        const kept = new URLSearchParams(separatorOf(now));
+        const params = new URLSearchParams(separatorOf(now));
         for (const link of document.querySelectorAll("nav a")) {
             const [path] = (link.getAttribute("href") ?? "").split("?");
-            link.setAttribute("href", `${path}${kept.size > 0 ? `?${kept}` : ""}`);
+            link.setAttribute("href", `${path}${params.size > 0 ? `?${params}` : ""}`);
             if (path === `#/${now.view}`)
                 link.setAttribute("aria-current", "page");
             else
@@ -253,7 +253,7 @@ async function main() {
             await keys.show(now);
             return;
         }
-        const separator = parse(kept.get("separator") ?? "/");
+        const separator = parse(params.get("separator") ?? "/");
         const { signal } = running;
         const lock = now.query.get("lock");
         const views = new Map([

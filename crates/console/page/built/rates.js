@@ -4,11 +4,11 @@ import { element, keyLink, quiet, share, table } from "./element.js";
 import { fromBase64, query, show, size, toBase64 } from "./text.js";
 const WINDOW_SECONDS = 10;
 const RATES = 12;
-export async function watch(prefix, revision, take, signal) {
-    for await (const told of lines("/api/events", { prefix: toBase64(prefix), revision }, signal)) {
-        take(told);
-        if (told.end !== null)
-            throw new Error(told.end);
+export async function watch(prefix, revision, receive, signal) {
+    for await (const batch of lines("/api/events", { prefix: toBase64(prefix), revision }, signal)) {
+        receive(batch);
+        if (batch.end !== null)
+            throw new Error(batch.end);
     }
     throw new Error("The watch has ended.");
 }
@@ -35,7 +35,7 @@ export class Rates {
     }
     draw() {
         const now = Date.now();
-        const seconds = Math.max(1, (now - (this.counts.at(-1)?.began ?? now)) / 1000);
+        const seconds = Math.max(1, (now - (this.counts.at(-1)?.start ?? now)) / 1000);
         const [keys, folders, groups] = [new Map(), new Map(), new Map()];
         for (const second of this.counts)
             for (const [key, { changes, bytes }] of second.keys)
@@ -47,7 +47,7 @@ export class Rates {
             const end = this.separator === "" ? -1 : folder.indexOf(this.separator, common.length);
             add(groups, end < 0 ? folder : folder.slice(0, end + this.separator.length), changes, bytes);
         }
-        this.counts = [{ began: now, keys: new Map() }, ...this.counts].slice(0, WINDOW_SECONDS);
+        this.counts = [{ start: now, keys: new Map() }, ...this.counts].slice(0, WINDOW_SECONDS);
         const folderLink = (prefix) => element("a", { href: `#/live?${query(prefix, this.separator)}` }, element("bdi", {}, show(prefix)));
         update(this.ofKeys, [
             ranking(keys, seconds, (key) => keyLink(key, query("", this.separator)), "Key", "Most written keys"),
@@ -56,17 +56,17 @@ export class Rates {
         return { total: [...groups.values()].reduce((sum, { changes }) => sum + changes, 0), seconds: Math.round(seconds) };
     }
 }
-function ranking(counts, seconds, link, head, label) {
-    const most = [...counts].sort((a, b) => b[1].changes - a[1].changes).slice(0, RATES);
-    if (!most[0])
+function ranking(counts, seconds, link, header, label) {
+    const ranked = [...counts].sort((a, b) => b[1].changes - a[1].changes).slice(0, RATES);
+    if (!ranked[0])
         return quiet(`Nothing has changed in the last ${Math.round(seconds)} s.`);
-    const top = most[0][1].changes;
-    const rows = most.map(([key, { changes, bytes }]) => [
+    const top = ranked[0][1].changes;
+    const rows = ranked.map(([key, { changes, bytes }]) => [
         link(key),
         share(changes, top, (changes / seconds).toFixed(1)),
         `${size(bytes / seconds)}/s`,
     ]);
-    return table([head, "Per second", "Values"], rows, label);
+    return table([header, "Per second", "Values"], rows, label);
 }
 export function folderOf(key, separator) {
     const end = separator === "" ? -1 : key.lastIndexOf(separator);

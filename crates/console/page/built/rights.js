@@ -1,4 +1,4 @@
-import { ask, DENIED, Refused } from "./api.js";
+import { ApiError, DENIED, post } from "./api.js";
 import { element, problem } from "./element.js";
 import { fromBase64, show, toBase64 } from "./text.js";
 function prefixOf(key, end) {
@@ -15,7 +15,7 @@ export function range(permission) {
         return show(key);
     if (prefix !== undefined)
         return prefix === "" ? "all keys" : `${show(prefix)}*`;
-    return end === "\0" ? `${show(key)} and all keys behind it` : `${show(key)} to ${show(end)}`;
+    return end === "\0" ? `${show(key)} and all keys after it` : `${show(key)} to ${show(end)}`;
 }
 function link(permission) {
     const key = fromBase64(permission.key);
@@ -29,11 +29,11 @@ function link(permission) {
     return element("a", { href: `#/keys?prefix=${encodeURIComponent(toBase64(prefix))}` }, text);
 }
 export async function refusal(error) {
-    const isDenied = error instanceof Refused && error.status === DENIED;
+    const isDenied = error instanceof ApiError && error.status === DENIED;
     if (!isDenied)
         return element("div", { class: "tree refused" }, problem(error));
-    const users = await ask("/api/users", {}).catch(() => undefined);
+    const users = await post("/api/users", {}).catch(() => undefined);
     const permissions = (users?.roles ?? []).flatMap((role) => role.permissions);
     const links = permissions.filter(({ access }) => access !== "write").map(link);
-    return element("div", { class: "tree refused", role: "alert" }, element("p", {}, "Your user may not list these keys."), element("p", {}, links.length > 0 ? "You may read:" : "Enter a prefix that you may read."), element("ul", {}, ...links.map((found) => element("li", {}, found))));
+    return element("div", { class: "tree refused", role: "alert" }, element("p", {}, "You do not have permission to list these keys."), element("p", {}, links.length > 0 ? "You may read:" : "Enter a prefix that you may read."), element("ul", {}, ...links.map((found) => element("li", {}, found))));
 }

@@ -11,10 +11,10 @@ export function show(key) {
     if (PLAIN.test(key) && !key.endsWith(" "))
         return key;
     const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
-    return key.replace(CHARACTER, (character, place) => {
+    return key.replace(CHARACTER, (character, offset) => {
         const text = decoder.decode(bytesOf(character));
-        const isLikeEscape = character === "\\" && /^\\x[0-9a-f]{2}/i.test(key.slice(place, place + 4));
-        const isLastSpace = character === " " && place === key.length - 1;
+        const isLikeEscape = character === "\\" && /^\\x[0-9a-f]{2}/i.test(key.slice(offset, offset + 4));
+        const isLastSpace = character === " " && offset === key.length - 1;
         return isLikeEscape || isLastSpace || INVISIBLE.test(text) ? escaped(character) : text;
     });
 }
@@ -52,12 +52,12 @@ export function duration(seconds) {
         return `${Math.round(seconds / 3600)} h`;
     return `${Math.round(seconds / 86400)} days`;
 }
-export function clockTime(given) {
+export function clockTime(instant) {
     const digits = { hour: "2-digit", minute: "2-digit", second: "2-digit" };
-    return new Date(given).toLocaleTimeString("sv", { ...digits, timeZoneName: "short" });
+    return new Date(instant).toLocaleTimeString("sv", { ...digits, timeZoneName: "short" });
 }
-export function time(given) {
-    return `${new Date(given).toLocaleDateString("sv")} ${clockTime(given)}`;
+export function time(instant) {
+    return `${new Date(instant).toLocaleDateString("sv")} ${clockTime(instant)}`;
 }
 export function query(prefix, separator) {
     const query = new URLSearchParams();

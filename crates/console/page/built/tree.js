@@ -1,4 +1,4 @@
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { Age, pause } from "./clock.js";
 import { element } from "./element.js";
 import { fromBase64, number, show, toBase64 } from "./text.js";
@@ -8,7 +8,7 @@ const ROWS_AHEAD = 200;
 const COUNTS = 20;
 const FEW_ROWS = 5;
 const FIRST_PAUSE_MILLIS = 1000;
-function waiting(level) {
+function pending(level) {
     return { kind: "more", key: "", label: "Loading…", level, position: level.size + 1, isOpen: false };
 }
 const isLoaded = (row) => row.kind === "key" || row.kind === "folder";
@@ -38,13 +38,13 @@ export class Tree {
             "aria-label": "Keys",
             onscroll: () => this.draw(),
             onkeydown: (event) => this.press(event),
-            onclick: (event) => this.activate(this.placeOf(event)),
+            onclick: (event) => this.activate(this.rowIndex(event)),
         }, this.space);
         new ResizeObserver(() => this.draw()).observe(this.element);
     }
     async start() {
         const { prefix, revision, signal } = this.source;
-        const top = waiting({ prefix, depth: 0, size: 0, next: null });
+        const top = pending({ prefix, depth: 0, size: 0, next: null });
         this.rows.push(top);
         this.draw();
         await this.load(top);
@@ -67,7 +67,7 @@ export class Tree {
         const { prefix, signal } = this.source;
         if (!this.element.checkVisibility())
             return false;
-        const { revision } = await ask("/api/revisions", { key: toBase64(prefix) }, signal);
+        const { revision } = await post("/api/revisions", { key: toBase64(prefix) }, signal);
         const visible = this.visible().filter((row) => isLoaded(row) || row.kind === "empty");
         const state = JSON.stringify([revision, visible.map((row) => row.key)]);
         if (state === this.refreshed)
@@ -83,16 +83,16 @@ export class Tree {
     }
     async refreshLevel(level, visible) {
         const { separator, signal } = this.source;
-        const own = this.rows.filter((row) => row.level === level && isLoaded(row));
+        const loaded = this.rows.filter((row) => row.level === level && isLoaded(row));
         const first = visible.find((row) => row.level === level);
-        const from = own[own.indexOf(first) - 1]?.key ?? (level.prefix || "\0");
+        const from = loaded[loaded.indexOf(first) - 1]?.key ?? (level.prefix || "\0");
         const body = {
             prefix: toBase64(level.prefix),
             separator: toBase64(separator),
             from: toBase64(from),
             is_short: true,
         };
-        this.merge(level, from, await ask("/api/keys", body, signal));
+        this.merge(level, from, await post("/api/keys", body, signal));
     }
     merge(level, from, page) {
         const ends = [page.next, level.next].filter((end) => end !== null).map(fromBase64);
@@ -118,14 +118,14 @@ export class Tree {
         const after = groups.filter((group) => !isOld(group) && !isBefore(group) && group[0].kind !== "empty");
         const merged = [...groups.filter(isBefore), ...now, ...after];
         if (merged.length === 0)
-            merged.push([{ ...waiting(level), kind: "empty", label: "No keys" }]);
-        for (const [place, [row]] of merged.entries())
-            row.position = place + 1;
+            merged.push([{ ...pending(level), kind: "empty", label: "No keys" }]);
+        for (const [index, [row]] of merged.entries())
+            row.position = index + 1;
         level.size = merged.filter(([row]) => isLoaded(row)).length;
         const current = this.rows[this.current];
         this.rows = [this.rows.slice(0, start), merged.flat(), this.rows.slice(end)].flat();
-        const place = current ? this.rows.indexOf(current) : -1;
-        this.current = place >= 0 ? place : Math.min(this.current, this.rows.length - 1);
+        const index = current ? this.rows.indexOf(current) : -1;
+        this.current = index >= 0 ? index : Math.min(this.current, this.rows.length - 1);
         this.draw();
     }
     get isEmpty() {
@@ -141,12 +141,12 @@ export class Tree {
         this.draw();
     }
     async reveal(key) {
-        const isOn = (row) => row.kind === "key" ? row.key === key : row.kind === "folder" && key.startsWith(row.key);
+        const isOnPath = (row) => row.kind === "key" ? row.key === key : row.kind === "folder" && key.startsWith(row.key);
         while (true) {
-            const place = this.rows.findLastIndex(isOn);
-            const row = this.rows[place];
-            if (row?.kind === "key" && place !== this.current)
-                this.move(place);
+            const index = this.rows.findLastIndex(isOnPath);
+            const row = this.rows[index];
+            if (row?.kind === "key" && index !== this.current)
+                this.move(index);
             if (row?.kind !== "folder" || row.isOpen)
                 return;
             await this.open(row);
@@ -159,9 +159,9 @@ export class Tree {
             return [Object.assign(row, { kind: "failed", label: `${text} (click to try again)`, error })];
         })
             .then((rows) => {
-            const place = this.rows.indexOf(row);
-            if (place >= 0)
-                this.replace(place, 1, rows);
+            const index = this.rows.indexOf(row);
+            if (index >= 0)
+                this.replace(index, 1, rows);
             this.draw();
         });
         return row.loading;
@@ -169,7 +169,7 @@ export class Tree {
     async read(top) {
         const { separator, revision, signal } = this.source;
         const body = { prefix: toBase64(top.prefix), separator: toBase64(separator), revision, from: top.next };
-        const page = await ask("/api/keys", body, signal);
+        const page = await post("/api/keys", body, signal);
         const rows = [];
         let level = top;
         for (const prefix of page.opened.map(fromBase64)) {
@@ -179,9 +179,9 @@ export class Tree {
         for (const { key, is_folder } of page.children)
             rows.push(this.child(level, is_folder ? "folder" : "key", fromBase64(key)));
         if (level.size === 0 && page.next === null)
-            rows.push({ ...waiting(level), kind: "empty", label: "No keys" });
+            rows.push({ ...pending(level), kind: "empty", label: "No keys" });
         level.next = page.next;
-        return page.next === null ? rows : [...rows, waiting(level)];
+        return page.next === null ? rows : [...rows, pending(level)];
     }
     child(level, kind, key) {
         const { separator } = this.source;
@@ -190,26 +190,26 @@ export class Tree {
         level.size += 1;
         return { kind, key, label, level, position: level.size, isOpen: false };
     }
-    replace(place, removed, rows) {
-        this.rows.splice(place, removed, ...rows);
-        if (this.current >= place + removed)
+    replace(index, removed, rows) {
+        this.rows.splice(index, removed, ...rows);
+        if (this.current >= index + removed)
             this.current += rows.length - removed;
-        else if (this.current >= place)
-            this.current = rows.length > 0 ? place : place - 1;
+        else if (this.current >= index)
+            this.current = rows.length > 0 ? index : index - 1;
     }
     async open(folder) {
         folder.isOpen = true;
-        const first = waiting({ prefix: folder.key, depth: folder.level.depth + 1, size: 0, next: null });
+        const first = pending({ prefix: folder.key, depth: folder.level.depth + 1, size: 0, next: null });
         this.replace(this.rows.indexOf(folder) + 1, 0, [first]);
         await this.load(first);
     }
     close(folder) {
         folder.isOpen = false;
-        const place = this.rows.indexOf(folder);
-        let end = place + 1;
+        const index = this.rows.indexOf(folder);
+        let end = index + 1;
         while ((this.rows[end]?.level.depth ?? -1) > folder.level.depth)
             end += 1;
-        this.replace(place + 1, end - place - 1, []);
+        this.replace(index + 1, end - index - 1, []);
         this.draw();
     }
     draw() {
@@ -231,20 +231,20 @@ export class Tree {
         const before = this.lines;
         this.lines = new Map();
         for (const [offset, row] of this.rows.slice(first, last).entries()) {
-            const place = first + offset;
+            const index = first + offset;
             const { kind, isOpen, count, level } = row;
             const state = [
-                place,
+                index,
                 kind,
                 isOpen,
                 count,
                 level.next === null && level.size,
                 row.position,
-                place === this.current,
+                index === this.current,
                 row.key === this.selected,
             ].join();
             const old = before.get(row);
-            this.lines.set(row, old?.state === state ? old : { line: this.line(row, place), state });
+            this.lines.set(row, old?.state === state ? old : { line: this.line(row, index), state });
         }
         for (const [row, old] of before)
             if (this.lines.get(row) !== old)
@@ -257,12 +257,12 @@ export class Tree {
                 this.space.insertBefore(line, next);
         }
     }
-    line(row, place) {
+    line(row, index) {
         const isFolder = row.kind === "folder";
         const isSelected = row.kind === "key" && row.key === this.selected;
-        const classes = [row.kind, place === this.current && "current", isSelected && "selected"];
+        const classes = [row.kind, index === this.current && "current", isSelected && "selected"];
         const line = element("div", {
-            id: `row-${place}`,
+            id: `row-${index}`,
             class: classes.filter(Boolean).join(" "),
             role: "treeitem",
             "aria-level": row.level.depth + 1,
@@ -271,7 +271,7 @@ export class Tree {
             "aria-expanded": isFolder ? String(row.isOpen) : undefined,
             "aria-selected": String(isSelected),
         }, element("span", { class: "label" }, row.label), isFolder && element("span", { class: "count" }, row.count === undefined ? "" : number(row.count)));
-        line.style.top = `${place * ROW_PIXELS}px`;
+        line.style.top = `${index * ROW_PIXELS}px`;
         line.style.paddingInlineStart = `${row.level.depth * 16 + 26}px`;
         return line;
     }
@@ -294,27 +294,27 @@ export class Tree {
     }
     async readCounts(folders) {
         const { revision, signal } = this.source;
-        const counts = await ask("/api/counts", { prefixes: folders.map((row) => toBase64(row.key)), revision }, signal);
-        for (const [place, row] of folders.entries())
-            row.count = counts[place] ?? 0;
+        const counts = await post("/api/counts", { prefixes: folders.map((row) => toBase64(row.key)), revision }, signal);
+        for (const [index, row] of folders.entries())
+            row.count = counts[index] ?? 0;
     }
-    placeOf(event) {
+    rowIndex(event) {
         const line = event.target.closest("[role=treeitem]");
         if (line)
             return Number(line.id.slice("row-".length));
         return Math.floor((event.clientY - this.space.getBoundingClientRect().top) / ROW_PIXELS);
     }
-    activate(place) {
-        const row = this.rows[place];
+    activate(index) {
+        const row = this.rows[index];
         if (!row)
             return;
-        this.current = place;
+        this.current = index;
         if (row.kind === "folder")
             this.toggle(row);
         if (row.kind === "key")
             this.select(row.key);
         if (row.kind === "failed")
-            this.replace(place, 1, [waiting(row.level)]);
+            this.replace(index, 1, [pending(row.level)]);
         this.draw();
     }
     toggle(folder) {
@@ -348,7 +348,7 @@ export class Tree {
                 this.toggle(row);
         }
         else if (event.key === "ArrowLeft" && row) {
-            const isAbove = (other, place) => place < this.current && other.level.depth < row.level.depth;
+            const isAbove = (other, index) => index < this.current && other.level.depth < row.level.depth;
             if (row.isOpen)
                 this.toggle(row);
             else
@@ -360,16 +360,16 @@ export class Tree {
             return;
         event.preventDefault();
     }
-    find(letter) {
+    find(char) {
         const now = Date.now();
-        this.typed = now - this.typedAt < 800 ? this.typed + letter : letter;
+        this.typed = now - this.typedAt < 800 ? this.typed + char : char;
         this.typedAt = now;
         const start = this.typed.length === 1 ? this.current + 1 : this.current;
         const matches = (row) => row.label.toLowerCase().startsWith(this.typed.toLowerCase());
-        const below = this.rows.findIndex((row, place) => place >= start && matches(row));
-        const place = below >= 0 ? below : this.rows.findIndex(matches);
-        if (place >= 0)
-            this.move(place);
+        const below = this.rows.findIndex((row, index) => index >= start && matches(row));
+        const index = below >= 0 ? below : this.rows.findIndex(matches);
+        if (index >= 0)
+            this.move(index);
     }
     move(to) {
         if (this.rows.length === 0)

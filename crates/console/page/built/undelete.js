@@ -1,36 +1,36 @@
-import { ask } from "./api.js";
+import { post } from "./api.js";
 import { confirmation } from "./change.js";
 import { element, notify, quiet } from "./element.js";
 import { counted, fromBase64, number, show, toBase64 } from "./text.js";
 const NAMES = 200;
 export function undelete(prefix, revision, changed) {
     let shown = 0;
-    const pages = async (path, tell, signal) => {
-        const sum = { names: [], keys: 0, existing: 0, withoutLease: 0 };
+    const pages = async (path, report, signal) => {
+        const totals = { names: [], keys: 0, existing: 0, withoutLease: 0 };
         let from = null;
         do {
-            const page = await ask(path, { prefix: toBase64(prefix), revision, shown, from }).catch((error) => {
+            const page = await post(path, { prefix: toBase64(prefix), revision, shown, from }).catch((error) => {
                 if (path === "/api/undelete")
-                    error.message += ` At least ${counted(sum.keys, "key")} came back before.`;
+                    error.message += ` At least ${counted(totals.keys, "key")} had been restored.`;
                 throw error;
             });
             [shown, from] = [page.shown, page.next];
-            sum.names.push(...page.keys.slice(0, NAMES - sum.names.length));
-            sum.keys += page.keys.length;
-            sum.existing += page.existing;
-            sum.withoutLease += page.without_lease;
-            tell(`${counted(sum.keys, "deleted key")} so far, ${number(page.left)} left to look at…`);
+            totals.names.push(...page.keys.slice(0, NAMES - totals.names.length));
+            totals.keys += page.keys.length;
+            totals.existing += page.existing;
+            totals.withoutLease += page.without_lease;
+            report(`${counted(totals.keys, "deleted key")} so far, ${number(page.left)} left to check…`);
         } while (from !== null && !signal.aborted);
-        return { ...sum, isWhole: from === null };
+        return { ...totals, isDone: from === null };
     };
-    const preview = async (tell, signal) => {
-        const { names, keys, existing, withoutLease } = await pages("/api/deleted", tell, signal);
+    const preview = async (report, signal) => {
+        const { names, keys, existing, withoutLease } = await pages("/api/deleted", report, signal);
         const notes = [
-            existing > 0 && `Keys that exist now stay as they are: ${number(existing)}.`,
-            withoutLease > 0 && `Keys whose lease has ended, and keys of locks, stay deleted: ${number(withoutLease)}.`,
+            existing > 0 && `Existing keys, which are left unchanged: ${number(existing)}.`,
+            withoutLease > 0 && `Lock keys and keys whose lease has expired stay deleted: ${number(withoutLease)}.`,
         ].filter((note) => note !== false);
         if (keys === 0)
-            throw new Error(["There is no key to bring back.", ...notes].join(" "));
+            throw new Error(["There are no keys to restore.", ...notes].join(" "));
         const lines = names.map((name) => element("span", { class: "added" }, `+ ${show(fromBase64(name))}\n`));
         if (keys > names.length)
             lines.push(element("span", { class: "left-out" }, `and ${number(keys - names.length)} more`));
@@ -40,11 +40,11 @@ export function undelete(prefix, revision, changed) {
             ...notes.map(quiet),
         ];
     };
-    const act = async (tell, signal) => {
-        const { keys, isWhole } = await pages("/api/undelete", tell, signal);
-        notify(`${counted(keys, "key")} came back${isWhole ? "" : " before you stopped"}`);
+    const act = async (report, signal) => {
+        const { keys, isDone } = await pages("/api/undelete", report, signal);
+        notify(`${counted(keys, "key")} restored${isDone ? "" : " before you stopped"}`);
         changed();
     };
-    const title = `Bring back the deleted keys ${prefix === "" ? "of the whole store" : `below ${show(prefix)}`}?`;
-    return confirmation({ title, action: "Bring back", isRisky: false, preview, act });
+    const title = `Restore the deleted keys ${prefix === "" ? "of the whole store" : `below ${show(prefix)}`}?`;
+    return confirmation({ title, action: "Restore", isRisky: false, preview, act });
 }
