@@ -45,15 +45,15 @@ pub(crate) fn newest_list(probes: &[Probe]) -> Option<&pb::MemberListResponse> {
     let listing = || probes.iter().filter(|probe| probe.list.is_some() && !probe.is_proxy());
     let cluster_id = |probe: &Probe| probe.header().map(|header| header.cluster_id);
     let first = cluster_id(listing().next()?);
-    let same = listing().filter(|probe| cluster_id(probe) == first);
-    same.max_by_key(|probe| (probe.reads.succeed(), probe.applied()))?.list.as_ref()
+    let same_cluster = listing().filter(|probe| cluster_id(probe) == first);
+    same_cluster.max_by_key(|probe| (probe.reads.succeed(), probe.applied()))?.list.as_ref()
 }
 
 fn members_from_metrics(probes: &[Probe]) -> Vec<pb::Member> {
     let mut ids = BTreeSet::new();
     for probe in probes {
-        let known = probe.positive("etcd_network_known_peers");
-        let peers = known.chain(probe.positive("etcd_network_active_peers"));
+        let known_peers = probe.positive("etcd_network_known_peers");
+        let peers = known_peers.chain(probe.positive("etcd_network_active_peers"));
         ids.extend(peers.filter_map(|sample| sample.id("Remote")).chain(probe.member_id()));
     }
     let learners =
@@ -67,7 +67,7 @@ fn members_from_metrics(probes: &[Probe]) -> Vec<pb::Member> {
 impl Member {
     fn new(listed: pb::Member, cluster_id: Option<u64>, probes: &[Probe]) -> Self {
         let member_id = listed.id;
-        let is_own = |probe: &&Probe| {
+        let is_this_member = |probe: &&Probe| {
             probe.member_id() == Some(member_id)
                 && probe.header().zip(cluster_id).is_none_or(|(header, id)| header.cluster_id == id)
         };
@@ -81,18 +81,21 @@ impl Member {
         let is_for_clients = |it: &&Probe| {
             it.responds() || it.header().is_some() || at_url.is_none() || member.has_url(&it.url)
         };
-        let own = probes.iter().filter(is_own).filter(is_for_clients).max_by_key(rank);
-        member.is_displaced = own.is_none() && at_url.is_some_and(|it| it.member_id().is_some());
-        let mut probe = own.or(at_url).cloned().unwrap_or_default();
+        let best_probe =
+            probes.iter().filter(is_this_member).filter(is_for_clients).max_by_key(rank);
+        member.is_displaced =
+            best_probe.is_none() && at_url.is_some_and(|it| it.member_id().is_some());
+        let mut probe = best_probe.or(at_url).cloned().unwrap_or_default();
         if member.is_displaced {
-            let failure = Some(Failure::Other("another server responds there".to_owned()));
+            let failure =
+                Some(Failure::Other("a different server responds at this URL".to_owned()));
             probe = Probe { url: probe.url, failure, ..Probe::default() };
         } else if probe.serves_metrics() && member.has_url(&probe.url) {
             // A member that cannot join its cluster closes gRPC connections but still serves HTTP/1, so it does not
             // count as unreachable.
             probe.failure.take_if(|failure| *failure != Failure::Refused);
         } else if probe.scrape().is_none()
-            && let Some(http) = probes.iter().filter(is_own).find(|it| it.serves_metrics())
+            && let Some(http) = probes.iter().filter(is_this_member).find(|it| it.serves_metrics())
         {
             probe.scrapes.clone_from(&http.scrapes);
             probe.scrape_error = None;
@@ -105,7 +108,7 @@ impl Member {
         self.listed
             .client_ur_ls
             .iter()
-            .any(|own| printable(&Endpoint::parse(own, false).to_string()) == url)
+            .any(|advertised| printable(&Endpoint::parse(advertised, false).to_string()) == url)
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -154,7 +157,9 @@ impl Member {
     pub fn error(&self) -> Option<String> {
         match self.responds() {
             true => self.probe.refusal().map(|error| format!("No status: {error}.")),
-            false => Some(format!("This member does not answer. {}", self.probe.silence())),
+            false => {
+                Some(format!("This member does not answer. {}", self.probe.no_response_reason()))
+            }
         }
     }
 }
@@ -187,11 +192,12 @@ impl Cluster {
     /// Returns the leader reported by the member with the highest term, falling back to the metrics.
     pub(crate) fn leader(&self) -> Option<u64> {
         let statuses = self.members.iter().filter_map(Member::status).filter(|it| it.leader != 0);
-        let leads = |it: &&Member| {
+        let is_leader = |it: &&Member| {
             it.status().is_none() && it.probe.value("etcd_server_is_leader") == Some(1.0)
         };
-        let told = statuses.max_by_key(|status| status.raft_term).map(|status| status.leader);
-        told.or_else(|| self.responding().find(leads).map(Member::id))
+        let reported_leader =
+            statuses.max_by_key(|status| status.raft_term).map(|status| status.leader);
+        reported_leader.or_else(|| self.responding().find(is_leader).map(Member::id))
     }
 
     /// Returns the user-specified endpoints that do not respond and belong to no known member.
@@ -253,8 +259,8 @@ impl Cluster {
 
     /// Returns how many applied entries a member is behind the most advanced member.
     pub(crate) fn lag(&self, member: &Member) -> Option<u64> {
-        let most = self.responding().filter_map(|other| other.probe.applied()).max()?;
-        Some(most.saturating_sub(member.probe.applied().filter(|_| member.responds())?))
+        let max_applied = self.responding().filter_map(|other| other.probe.applied()).max()?;
+        Some(max_applied.saturating_sub(member.probe.applied().filter(|_| member.responds())?))
     }
 
     /// Returns the member ID and name of each alarm. Alarms are read from the statuses, because an alarm request goes

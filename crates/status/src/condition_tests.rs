@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::evidence_tests::{etcd, given, notes, refused};
+use crate::evidence_tests::{as_endpoint, etcd, notes, refused};
 use crate::probe::Probe;
 use crate::rules::has_unexplained_delays;
-use crate::tests::{found, list, report, serving, with_third};
+use crate::tests::{finding_ids, list, report, serving, with_third};
 use crate::{Cluster, diagnose};
 
 #[test]
 fn a_condition_that_a_member_exports_is_reported_even_if_it_is_unknown() {
-    for (id, severity, wanted, is_settled) in [
+    for (id, severity, expected, is_settled) in [
         ("directory-gone", "critical", "directory-gone m3", false),
         ("force-new-cluster", "warning", "force-new-cluster m3", false),
         ("file-gone", "critical", "file-gone m3", false),
@@ -27,15 +27,15 @@ fn a_condition_that_a_member_exports_is_reported_even_if_it_is_unknown() {
     ] {
         let series = format!("etched_condition{{condition=\"{id}\",severity=\"{severity}\"}}");
         let report = with_third(serving(3, &format!("{series} 1")));
-        assert_eq!((&*found(&report), report.is_settled), (wanted, is_settled));
-        assert_eq!(report.notes.len(), usize::from(wanted.is_empty()));
-        assert_eq!(found(&with_third(serving(3, &format!("{series} 0")))), "");
+        assert_eq!((&*finding_ids(&report), report.is_settled), (expected, is_settled));
+        assert_eq!(report.notes.len(), usize::from(expected.is_empty()));
+        assert_eq!(finding_ids(&with_third(serving(3, &format!("{series} 0")))), "");
     }
 }
 
 #[test]
 fn repeated_crashes_are_a_warning_that_expires_but_a_power_failure_is_none() {
-    for (counts, leaders, age, wanted) in [
+    for (counts, leaders, age, expected) in [
         ([0, 0, 3], [1, 1, 1], 239, "crashes-repeated m3"),
         ([2, 1, 0], [1, 1, 1], 5, "crashes-repeated m1"),
         ([1, 1, 1], [3, 2, 1], 5, "crashes-repeated m1"),
@@ -55,14 +55,14 @@ fn repeated_crashes_are_a_warning_that_expires_but_a_power_failure_is_none() {
             serving(id.into(), &metrics)
         });
         let report = report("m", probes);
-        assert_eq!((&*found(&report), report.is_settled), (wanted, wanted.is_empty()));
+        assert_eq!((&*finding_ids(&report), report.is_settled), (expected, expected.is_empty()));
         assert_eq!(notes(&report) == ["crashes-repeated"], age == 240);
     }
 }
 
 #[test]
 fn four_restarts_are_a_warning_that_expires_but_restarts_within_a_process_are_none() {
-    for (ages, uptime, crashes, wanted) in [
+    for (ages, uptime, crashes, expected) in [
         (&[5, 60, 120, 180][..], 9, 0, "restarts-repeated m3"),
         (&[0, 0, 1, 1], 2, 0, "restarts-repeated m3"),
         (&[5, 60, 120], 9, 0, ""),
@@ -70,25 +70,30 @@ fn four_restarts_are_a_warning_that_expires_but_restarts_within_a_process_are_no
         (&[5, 60, 120, 180], 9, 4, "crashes-repeated m3"),
         (&[295, 400, 500, 600], 300, 0, ""),
     ] {
-        let seen =
+        let restart_metrics =
             ages.iter().map(|age| format!("etched_peer_restart_age_seconds{{peer=\"3\"}} {age}"));
-        let first = serving(1, &seen.collect::<Vec<_>>().join("\n"));
+        let first = serving(1, &restart_metrics.collect::<Vec<_>>().join("\n"));
         let start = Timestamp::now().as_second() - uptime;
-        let own = format!("etched_recent_crashes {crashes}\nprocess_start_time_seconds {start}");
+        let crash_metrics =
+            format!("etched_recent_crashes {crashes}\nprocess_start_time_seconds {start}");
         let mut cluster = Cluster::new(
             Some(&list("m", &[1, 2, 3])),
-            vec![first, serving(2, ""), serving(3, &own)],
+            vec![first, serving(2, ""), serving(3, &crash_metrics)],
         );
         cluster.now = start + uptime;
         let report = diagnose(&cluster);
-        assert_eq!((&*found(&report), report.is_settled), (wanted, wanted.is_empty()), "{ages:?}");
+        assert_eq!(
+            (&*finding_ids(&report), report.is_settled),
+            (expected, expected.is_empty()),
+            "{ages:?}"
+        );
         assert_eq!(notes(&report) == ["restarts-repeated"], uptime == 300);
     }
 }
 
 #[test]
 fn a_short_uptime_is_mentioned_if_the_member_does_not_count_crashes() {
-    for (uptime, metric, wanted) in
+    for (uptime, metric, expected) in
         [(9, "", true), (240, "", false), (9, "etched_recent_crashes 0", false)]
     {
         let start = Timestamp::now().as_second() - uptime;
@@ -96,7 +101,7 @@ fn a_short_uptime_is_mentioned_if_the_member_does_not_count_crashes() {
             with_third(serving(3, &format!("{metric}\nprocess_start_time_seconds {start}")));
         assert_eq!(
             report.unseen.iter().any(|it| it.text.starts_with("Recent crashes of m3")),
-            wanted
+            expected
         );
         assert!(report.is_settled);
     }
@@ -104,11 +109,11 @@ fn a_short_uptime_is_mentioned_if_the_member_does_not_count_crashes() {
 
 #[test]
 fn only_a_member_that_reports_no_delays_needs_frequent_calls() {
-    for (metrics, wanted) in [("etched_recent_tick_delay_seconds 0", false), ("", true)] {
+    for (metrics, expected) in [("etched_recent_tick_delay_seconds 0", false), ("", true)] {
         let mut probe = serving(1, metrics);
         probe.local.times.push(Duration::from_millis(300));
         let cluster = Cluster::new(Some(&list("m", &[1])), vec![probe]);
-        assert_eq!(has_unexplained_delays(&cluster), wanted);
+        assert_eq!(has_unexplained_delays(&cluster), expected);
     }
 }
 
@@ -127,21 +132,21 @@ fn an_expired_peer_ca_blocks_restarts_only_if_no_other_ca_is_valid() {
         list.members[0].peer_ur_ls.extend(is_secure.then(|| "https://m1:3".to_owned()));
         let probes = Vec::from([1, 2, 3].map(|id| serving(id, &metrics.concat())));
         let report = diagnose(&Cluster::new(Some(&list), probes));
-        assert!(found(&report).starts_with("certificate-expires m1"), "{report:?}");
+        assert!(finding_ids(&report).starts_with("certificate-expires m1"), "{report:?}");
         assert_eq!(report.is_settled, !(is_last && is_secure), "{report:?}");
     }
 }
 
 #[test]
 fn a_certificate_stops_a_rolling_restart_only_if_it_has_expired_and_is_in_use() {
-    for (port, left, secure_url, is_settled) in [
+    for (port, seconds_left, secure_url, is_settled) in [
         ("peer", 3600, "peer", true),
         ("peer", -1, "peer", false),
         ("peer", -1, "client", true),
         ("client", -1, "client", false),
         ("client", -1, "peer", true),
     ] {
-        let time = Timestamp::now().as_second() + left;
+        let time = Timestamp::now().as_second() + seconds_left;
         let metric =
             format!("etched_certificate_expiry_timestamp_seconds{{port=\"{port}\"}} {time}");
         let mut list = list("m", &[1, 2, 3]);
@@ -151,7 +156,10 @@ fn a_certificate_stops_a_rolling_restart_only_if_it_has_expired_and_is_in_use() 
         }
         let probes = vec![serving(1, ""), serving(2, ""), serving(3, &metric)];
         let report = diagnose(&Cluster::new(Some(&list), probes));
-        assert_eq!((&*found(&report), report.is_settled), ("certificate-expires m3", is_settled));
+        assert_eq!(
+            (&*finding_ids(&report), report.is_settled),
+            ("certificate-expires m3", is_settled)
+        );
     }
 }
 
@@ -173,7 +181,7 @@ fn a_client_url_that_two_members_advertise_is_a_note() {
 
 #[test]
 fn leader_changes_are_reported_only_if_they_are_recent() {
-    for (uptime, metric, wanted) in [
+    for (uptime, metric, expected) in [
         (9000, "etched_recent_leader_changes 4", "leader-unstable -"),
         (9000, "etched_recent_leader_changes 3", ""),
         (9000, "etched_recent_leader_changes 6\netched_recent_leader_transfers 1", ""),
@@ -189,7 +197,7 @@ fn leader_changes_are_reported_only_if_they_are_recent() {
         let start = Timestamp::now().as_second() - uptime;
         let metrics = format!("{metric}\nprocess_start_time_seconds {start}");
         let report = report("m", [1, 2, 3].map(|id| serving(id, &metrics)));
-        assert_eq!(found(&report), wanted, "{metric}");
+        assert_eq!(finding_ids(&report), expected, "{metric}");
         assert!(report.members[0].uptime_seconds >= Some(uptime.unsigned_abs()));
     }
 }
@@ -198,28 +206,28 @@ fn leader_changes_are_reported_only_if_they_are_recent() {
 fn restarts_explain_leader_changes() {
     let started =
         |ago: i64| format!("process_start_time_seconds {}", Timestamp::now().as_second() - ago);
-    for (changes, wanted) in [(5, ""), (6, "leader-unstable -")] {
+    for (changes, expected) in [(5, ""), (6, "leader-unstable -")] {
         let first =
             serving(1, &format!("etched_recent_leader_changes {changes}\n{}", started(9000)));
         let report = report("m", [first, serving(2, &started(60)), serving(3, &started(9))]);
-        assert_eq!(found(&report), wanted);
+        assert_eq!(finding_ids(&report), expected);
     }
 }
 
 #[test]
 fn a_member_may_be_older_than_its_peers_but_not_than_the_cluster_version() {
     let too_old = "version-too-old m3";
-    for (cluster, wanted) in [("3.5", ""), ("3.6", too_old), ("3.10", too_old)] {
+    for (cluster, expected) in [("3.5", ""), ("3.6", too_old), ("3.10", too_old)] {
         let first = serving(1, &format!("etcd_cluster_version{{cluster_version=\"{cluster}\"}} 1"));
         let report = report("m", [first, serving(2, ""), etcd(3, "3.5.33", "")]);
-        assert_eq!((&*found(&report), report.is_settled), (wanted, wanted.is_empty()));
+        assert_eq!((&*finding_ids(&report), report.is_settled), (expected, expected.is_empty()));
     }
 }
 
 #[test]
 fn a_refused_client_url_is_a_finding_only_if_the_user_gave_it() {
-    assert_eq!(found(&with_third(given(refused(3)))), "client-port-unreachable m3");
-    assert_eq!(found(&with_third(refused(3))), "");
+    assert_eq!(finding_ids(&with_third(as_endpoint(refused(3)))), "client-port-unreachable m3");
+    assert_eq!(finding_ids(&with_third(refused(3))), "");
 }
 
 #[test]
@@ -231,11 +239,11 @@ fn a_failed_status_call_is_reported_with_the_error_of_the_server() {
 
 #[test]
 fn a_large_file_that_is_mostly_unused_is_a_note() {
-    for (file, in_use, wanted) in [(500, 200, true), (300, 200, false), (500, 50, false)] {
+    for (file, in_use, expected) in [(500, 200, true), (300, 200, false), (500, 50, false)] {
         let mut third = serving(3, "");
         let status = third.status.as_mut().unwrap();
         status.db_size = file << 20;
         status.db_size_in_use = in_use << 20;
-        assert_eq!(notes(&with_third(third)) == ["database-fragmented"], wanted);
+        assert_eq!(notes(&with_third(third)) == ["database-fragmented"], expected);
     }
 }

@@ -11,10 +11,10 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::probe::{Failure, Probe};
 use crate::scrape::ClockOffset;
-use crate::tests::{found, list, report, serving, with_third};
+use crate::tests::{finding_ids, list, report, serving, with_third};
 use crate::{Cluster, Health, Report, Shell, diagnose};
 
-pub(crate) fn given(probe: Probe) -> Probe {
+pub(crate) fn as_endpoint(probe: Probe) -> Probe {
     Probe { is_given: true, ..probe }
 }
 
@@ -51,13 +51,13 @@ fn a_command_has_the_options_but_not_the_password_and_keeps_them_text() {
         let other = [("ETCDCTL_ENDPOINTS", "other:1"), ("ETCDCTL_DISCOVERY_SRV", "other")];
         let output = Command::new("sh").args(["-c", &command]).envs(other).output().unwrap();
         let variables = String::from_utf8_lossy(&output.stdout);
-        for wanted in [
+        for expected in [
             "ETCDCTL_ENDPOINTS=https://[::1]:1\n",
             "ETCDCTL_DISCOVERY_SRV=\n",
             "ETCDCTL_USER=a b;c\n",
             &format!("ETCDCTL_CACERT={}\n", ca.display()),
         ] {
-            assert!(variables.contains(wanted), "{command}: {wanted}");
+            assert!(variables.contains(expected), "{command}: {expected}");
         }
         assert!(!command.contains("secret"));
     }
@@ -66,11 +66,11 @@ fn a_command_has_the_options_but_not_the_password_and_keeps_them_text() {
 #[test]
 fn a_compaction_goes_to_no_given_endpoint_of_another_cluster() {
     let full = "etcd_server_quota_backend_bytes 100\netched_quota_used_bytes 99";
-    let mut other = given(serving(9, ""));
+    let mut other = as_endpoint(serving(9, ""));
     other.status.as_mut().unwrap().header.as_mut().unwrap().cluster_id = 7;
-    let probes = vec![given(serving(1, "")), serving(2, ""), serving(3, full), other];
+    let probes = vec![as_endpoint(serving(1, "")), serving(2, ""), serving(3, full), other];
     let report = diagnose(&Cluster::new(Some(&list("m", &[1, 2, 3])), probes));
-    assert_eq!(found(&report), "quota-near m3, endpoint-not-member -");
+    assert_eq!(finding_ids(&report), "quota-near m3, endpoint-not-member -");
     assert!(report.findings[0].command.starts_with("ETCDCTL_ENDPOINTS=http://m1:1 "));
     assert!(report.findings[0].advice.contains("discards"));
 }
@@ -78,7 +78,7 @@ fn a_compaction_goes_to_no_given_endpoint_of_another_cluster() {
 #[test]
 fn etcd_keeps_its_history_if_free_pages_fill_the_quota_and_keeps_the_alarm_corrupt() {
     let full = "etcd_server_quota_backend_bytes 100\netcd_mvcc_db_total_size_in_bytes 99";
-    for (in_use, alarms, wanted) in [
+    for (in_use, alarms, expected) in [
         (10, &["NOSPACE"][..], "; etcdctl defrag; etcdctl alarm disarm)"),
         (99, &["NOSPACE"], " 1000 && etcdctl defrag; etcdctl alarm disarm)"),
         (10, &["NOSPACE", "CORRUPT"], "; etcdctl defrag)"),
@@ -92,28 +92,28 @@ fn etcd_keeps_its_history_if_free_pages_fill_the_quota_and_keeps_the_alarm_corru
         });
         let report = report("m", probes);
         let command = &report.findings.iter().find(|it| it.id == "alarm-nospace").unwrap().command;
-        assert!(command.ends_with(wanted), "{command}");
+        assert!(command.ends_with(expected), "{command}");
     }
 }
 
 #[test]
 fn etcd_has_a_day_for_its_first_compaction_and_a_working_cluster_is_not_told_to_compact() {
-    for (age, wanted) in [(60, ""), (90_000, "no-compaction -")] {
+    for (age, expected) in [(60, ""), (90_000, "no-compaction -")] {
         let metrics = format!(
             "etcd_server_quota_backend_bytes 100\netcd_mvcc_db_total_size_in_bytes 30\n\
              etcd_debugging_mvcc_keys_total 1\nprocess_start_time_seconds {}",
             Timestamp::now().as_second() - age
         );
         let report = report("m", [1, 2, 3].map(|id| etcd(id, "3.7.0", &metrics)));
-        assert_eq!(found(&report), wanted);
+        assert_eq!(finding_ids(&report), expected);
         assert!(report.findings.iter().all(|it| !it.command.contains("compact")));
     }
 }
 
 #[test]
 fn a_unit_is_started_only_on_a_machine_that_has_no_other_member() {
-    let gone = "etched_peer_stream_failed{cause=\"refused\",peer=\"3\"} 1";
-    for (host, wanted) in [
+    let refused_metric = "etched_peer_stream_failed{cause=\"refused\",peer=\"3\"} 1";
+    for (host, expected) in [
         (
             "m3",
             "ssh m3 'for unit in etched etcd; do systemctl -q is-enabled $unit && exec systemctl start $unit; done'",
@@ -126,10 +126,14 @@ fn a_unit_is_started_only_on_a_machine_that_has_no_other_member() {
         let url = format!("http://{host}:1");
         list.members[2].peer_ur_ls = vec![format!("http://{host}:2")];
         list.members[2].client_ur_ls = vec![url.clone()];
-        let probes = vec![serving(1, gone), serving(2, gone), Probe { url, ..refused(3) }];
+        let probes = vec![
+            serving(1, refused_metric),
+            serving(2, refused_metric),
+            Probe { url, ..refused(3) },
+        ];
         let report = diagnose(&Cluster::new(Some(&list), probes));
-        assert_eq!(found(&report), "member-down m3");
-        assert_eq!(report.findings[0].command, wanted);
+        assert_eq!(finding_ids(&report), "member-down m3");
+        assert_eq!(report.findings[0].command, expected);
     }
 }
 
@@ -142,15 +146,15 @@ fn a_silent_member_is_started_with_its_own_unit_whatever_the_others_run() {
         PATH=$PWD
         ssh() { shift; /bin/sh -c "$*"; }
         eval "$0""#;
-    let gone = "etched_peer_stream_failed{cause=\"refused\",peer=\"3\"} 1";
-    let report = report("m", [serving(1, gone), serving(2, gone), refused(3)]);
+    let refused_metric = "etched_peer_stream_failed{cause=\"refused\",peer=\"3\"} 1";
+    let report = report("m", [serving(1, refused_metric), serving(2, refused_metric), refused(3)]);
     let directory = tempfile::tempdir().unwrap();
-    for (enabled, wanted) in [("etched", "start etched\n"), ("etcd", "start etcd\n"), ("", "")] {
+    for (enabled, expected) in [("etched", "start etched\n"), ("etcd", "start etcd\n"), ("", "")] {
         let mut shell = Command::new("sh");
         shell.args(["-c", MACHINE, &report.findings[0].command]).env("ENABLED", enabled);
         let output = shell.current_dir(&directory).output().unwrap();
-        assert_eq!(String::from_utf8_lossy(&output.stdout), wanted);
-        assert_eq!(output.status.success(), !wanted.is_empty());
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
+        assert_eq!(output.status.success(), !expected.is_empty());
     }
 }
 
@@ -159,7 +163,7 @@ fn no_unit_is_started_at_the_peer_url_of_a_member_that_never_joined() {
     let mut list = list("m", &[1, 2, 4]);
     list.members[2].client_ur_ls.clear();
     let report = diagnose(&Cluster::new(Some(&list), vec![serving(1, ""), serving(2, "")]));
-    assert_eq!(found(&report), "member-not-started m4");
+    assert_eq!(finding_ids(&report), "member-not-started m4");
     assert!(report.findings[0].evidence.contains("http://m4:2"));
     assert_eq!(report.findings[0].command, "ssh m4 journalctl -u etched -u etcd -n 50");
 }
@@ -171,7 +175,7 @@ fn a_member_with_a_smaller_quota_than_the_others_is_not_told_to_compact() {
     for (quota, compacts) in [(1000, false), (101, true), (100, true)] {
         let probes = [serving(1, &used(quota)), serving(2, &used(quota)), serving(3, &used(100))];
         let report = report("m", probes);
-        assert_eq!(found(&report), "quota-near m3");
+        assert_eq!(finding_ids(&report), "quota-near m3");
         assert_eq!(report.findings[0].command.contains("compact"), compacts, "{quota}");
     }
 }
@@ -193,7 +197,7 @@ fn hashes_are_compared_at_a_revision_that_all_members_have() {
 fn a_member_that_is_behind_is_not_said_to_have_a_disk_fault() {
     let report =
         with_third(serving(3, "etched_member_state{reason=\"behind\",state=\"impaired\"} 1"));
-    assert_eq!(found(&report), "member-stalled m3");
+    assert_eq!(finding_ids(&report), "member-stalled m3");
     assert!(report.findings[0].advice.starts_with("The cause cannot be seen"));
     assert_eq!(report.findings[0].command, "ssh m3 journalctl -u etched -n 50");
 }
@@ -201,12 +205,15 @@ fn a_member_that_is_behind_is_not_said_to_have_a_disk_fault() {
 #[test]
 fn a_broken_link_names_a_peer_url_that_the_cluster_does_not_know() {
     let failed = "etched_peer_stream_failed{cause=\"timeout\",peer=\"3\"} 1";
-    let moved = "etched_setting_warning{setting=\"initial-advertise-peer-urls\"} 1";
-    for metrics in [moved, ""] {
+    let url_warning = "etched_setting_warning{setting=\"initial-advertise-peer-urls\"} 1";
+    for metrics in [url_warning, ""] {
         let report = report("m", [serving(1, failed), serving(2, failed), serving(3, metrics)]);
-        assert_eq!(found(&report), "link-broken m3, link-broken m3");
-        assert_eq!(report.findings[0].advice.contains("update the stored URL"), metrics == moved);
-        assert_eq!(report.findings[0].advice.contains("DNS"), metrics != moved);
+        assert_eq!(finding_ids(&report), "link-broken m3, link-broken m3");
+        assert_eq!(
+            report.findings[0].advice.contains("update the stored URL"),
+            metrics == url_warning
+        );
+        assert_eq!(report.findings[0].advice.contains("DNS"), metrics != url_warning);
     }
 }
 
@@ -216,20 +223,20 @@ fn a_port_that_rejects_scrapes_is_healthy_unless_a_write_hangs() {
     let report = with_third(grpc_only());
     assert_eq!(report.health, Health::Healthy);
     assert!(report.unseen[0].text.contains("--listen-client-http-urls"));
-    let hangs = Probe { write_pending: Duration::from_secs(5), ..grpc_only() };
-    assert_eq!(found(&with_third(hangs)), "disk-hangs m3");
+    let stalled = Probe { write_pending: Duration::from_secs(5), ..grpc_only() };
+    assert_eq!(finding_ids(&with_third(stalled)), "disk-hangs m3");
 }
 
 #[test]
 fn members_that_cannot_be_reached_from_here_are_unknown_and_not_faulty() {
     let needs_tls = |id| Probe { failure: Some(Failure::Tls(String::new())), ..refused(id) };
     for probes in [
-        [given(serving(1, "")), refused(2), refused(3)],
-        [given(Probe { scrapes: None, ..serving(1, "") }), refused(2), refused(3)],
-        [given(serving(1, "")), needs_tls(2), needs_tls(3)],
+        [as_endpoint(serving(1, "")), refused(2), refused(3)],
+        [as_endpoint(Probe { scrapes: None, ..serving(1, "") }), refused(2), refused(3)],
+        [as_endpoint(serving(1, "")), needs_tls(2), needs_tls(3)],
     ] {
         let report = report("m", probes);
-        assert_eq!(found(&report), "");
+        assert_eq!(finding_ids(&report), "");
         assert_eq!(
             (report.health, report.takes_writes, report.can_lose),
             (Health::Unknown, Some(true), None)
@@ -239,7 +246,7 @@ fn members_that_cannot_be_reached_from_here_are_unknown_and_not_faulty() {
 
 #[test]
 fn a_member_that_answers_only_http_is_described_by_its_metrics() {
-    for (metrics, wanted) in [
+    for (metrics, expected) in [
         (
             "etcd_server_has_leader 1\netched_member_state{reason=\"\",state=\"catching_up\"} 1",
             "member-catching-up m3",
@@ -249,7 +256,10 @@ fn a_member_that_answers_only_http_is_described_by_its_metrics() {
         for failure in [None, Some(Failure::Other("closed".to_owned()))] {
             let scrapes =
                 serving(3, &format!("etcd_server_id{{server_id=\"3\"}} 1\n{metrics}")).scrapes;
-            assert_eq!(found(&with_third(Probe { scrapes, failure, ..refused(3) })), wanted);
+            assert_eq!(
+                finding_ids(&with_third(Probe { scrapes, failure, ..refused(3) })),
+                expected
+            );
         }
     }
 }
@@ -257,12 +267,12 @@ fn a_member_that_answers_only_http_is_described_by_its_metrics() {
 #[test]
 fn a_silent_port_is_not_said_to_catch_up() {
     let silent = Probe { failure: None, is_connected: true, age: serving(3, "").age, ..refused(3) };
-    assert_eq!(found(&with_third(silent)), "client-port-silent m3");
+    assert_eq!(finding_ids(&with_third(silent)), "client-port-silent m3");
 }
 
 #[test]
 fn the_cause_of_a_failed_link_is_that_which_the_others_report() {
-    for (cause, wanted) in [
+    for (cause, expected) in [
         ("other_cluster", "cluster-id-mismatch m3"),
         ("version", "version-incompatible m3"),
         ("tls", "peer-certificate m3"),
@@ -278,14 +288,14 @@ fn the_cause_of_a_failed_link_is_that_which_the_others_report() {
             latest.samples.retain(|it| it.label("From") != "3");
             probe
         };
-        assert_eq!(found(&report("m", [unheard(1), unheard(2), refused(3)])), wanted);
+        assert_eq!(finding_ids(&report("m", [unheard(1), unheard(2), refused(3)])), expected);
     }
 }
 
 #[test]
 fn a_clock_is_reported_if_it_certainly_differs_from_most_others() {
     let date: Timestamp = "2027-01-01T10:00:00Z".parse().unwrap();
-    for (offsets, round_trip, wanted) in [
+    for (offsets, round_trip, expected) in [
         ([0, 0, 3600], 0, "clock-drift m3"),
         ([-3, 0, 0], 0, "clock-drift m1"),
         ([3600, 0, 3600], 0, "clock-drift m2"),
@@ -300,7 +310,7 @@ fn a_clock_is_reported_if_it_certainly_differs_from_most_others() {
             let clock = ClockOffset::from_date("Fri, 01 Jan 2027 10:00:00 GMT", sent, received);
             Probe { clock, ..serving(id.into(), "") }
         });
-        assert_eq!(found(&report("m", probes)), wanted, "{offsets:?}");
+        assert_eq!(finding_ids(&report("m", probes)), expected, "{offsets:?}");
     }
 }
 
@@ -329,7 +339,7 @@ fn the_limits_and_settings_of_a_member_are_reported() {
         (&setting("listen-peer-urls"), "", None),
     ] {
         let report = with_third(serving(3, metrics));
-        assert_eq!(found(&report), finding, "{metrics}");
+        assert_eq!(finding_ids(&report), finding, "{metrics}");
         assert_eq!(notes(&report), Vec::from_iter(note), "{metrics}");
     }
     let report = with_third(serving(3, &setting("initial-advertise-peer-urls")));
@@ -340,11 +350,11 @@ fn the_limits_and_settings_of_a_member_are_reported() {
 fn slow_syncs_explain_the_pauses_of_etcd() {
     let slow = "etcd_disk_wal_fsync_duration_seconds_sum +2\n\
                 etcd_disk_wal_fsync_duration_seconds_count +5";
-    for (metrics, wanted) in [(slow, "disk-slow m3"), ("", "member-slow m3")] {
+    for (metrics, expected) in [(slow, "disk-slow m3"), ("", "member-slow m3")] {
         let mut third = etcd(3, "3.7.0", metrics);
         third.local.times = [1, 400, 400, 400, 400].map(Duration::from_millis).to_vec();
         let report = report("m", [etcd(1, "3.7.0", ""), etcd(2, "3.7.0", ""), third]);
-        assert_eq!(found(&report), wanted);
+        assert_eq!(finding_ids(&report), expected);
         assert!(report.findings[0].evidence.contains("disk"));
     }
 }
@@ -371,8 +381,8 @@ fn the_data_of_etcd_is_listed_as_not_seen() {
 #[test]
 fn an_old_release_is_unsafe_only_beside_etched() {
     let old = || etcd(3, "3.5.16", "");
-    assert_eq!(found(&with_third(old())), "version-unsafe m3");
-    assert_eq!(found(&with_third(etcd(3, "3.5.33", ""))), "");
+    assert_eq!(finding_ids(&with_third(old())), "version-unsafe m3");
+    assert_eq!(finding_ids(&with_third(etcd(3, "3.5.33", ""))), "");
     let mut first = etcd(1, "3.6.0", "");
     first.status.as_mut().unwrap().downgrade_info =
         Some(pb::DowngradeInfo { enabled: true, target_version: "3.5.0".to_owned() });

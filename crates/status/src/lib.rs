@@ -36,4 +36,4 @@ pub use observer::Observer;
 pub use report::{Finding, Health, Report, Row, Severity, Unseen};
 pub use rules::diagnose;
 pub use scrape::{Sample, Scrape};
-pub use shell::Shell;
+pub use shell::{Shell, shell_quote};

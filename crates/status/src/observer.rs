@@ -39,7 +39,7 @@ pub struct Observer {
     shell: Shell,
     /// How long to wait for an endpoint's first responses. It has an effect only if it is longer than the observation
     /// window.
-    patience: Duration,
+    max_wait: Duration,
     login: watch::Sender<Option<Channel>>,
     list: Mutex<Option<pb::MemberListResponse>>,
     suspicion: Mutex<Suspicion>,
@@ -57,12 +57,12 @@ enum Suspicion {
 }
 
 impl Observer {
-    pub fn new(client: Arc<Client>, shell: Shell, patience: Option<Duration>) -> Self {
-        let patience = patience.unwrap_or_default();
+    pub fn new(client: Arc<Client>, shell: Shell, max_wait: Option<Duration>) -> Self {
+        let max_wait = max_wait.unwrap_or_default();
         Self {
             client,
             shell,
-            patience,
+            max_wait,
             login: watch::Sender::new(None),
             list: Mutex::default(),
             suspicion: Mutex::new(Suspicion::None),
@@ -76,11 +76,11 @@ impl Observer {
 
     /// Observes repeatedly until all members are serving and caught up, or `limit` has elapsed. Observes at least once.
     pub async fn wait(&self, limit: Duration) -> Report {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut report = diagnose(&self.observe(Pace::Continuous).await);
         while !report.is_settled
-            && let Some(left) = limit.checked_sub(began.elapsed())
-            && let Ok(cluster) = timeout(left, self.observe(Pace::Continuous)).await
+            && let Some(remaining) = limit.checked_sub(started_at.elapsed())
+            && let Ok(cluster) = timeout(remaining, self.observe(Pace::Continuous)).await
         {
             report = diagnose(&cluster);
         }
@@ -111,7 +111,7 @@ impl Observer {
     }
 
     async fn observe(&self, pace: Pace) -> Cluster {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut tasks = JoinSet::new();
         let initial_login = self.login.subscribe();
         let mut start = |endpoint: Arc<Endpoint>, login_delay: Option<Duration>| {
@@ -130,14 +130,15 @@ impl Observer {
             prober
         };
         let mut probers = Vec::new();
-        for (endpoint, place) in self.client.endpoints().iter().zip(0_u32..) {
-            probers.push(start(Arc::clone(endpoint), Some(LOGIN_STAGGER * place)));
+        for (endpoint, position) in self.client.endpoints().iter().zip(0_u32..) {
+            probers.push(start(Arc::clone(endpoint), Some(LOGIN_STAGGER * position)));
         }
         loop {
             tick(&probers).await;
             let probes: Vec<Probe> =
                 probers.iter().map(|prober| prober.probe.lock().clone()).collect();
-            let previous = || self.list.lock().clone().filter(|_| began.elapsed() >= LIST_WAIT);
+            let previous =
+                || self.list.lock().clone().filter(|_| started_at.elapsed() >= LIST_WAIT);
             let list = newest_list(&probes).cloned().or_else(previous);
             for endpoint in list.iter().flat_map(|list| missing_endpoints(list, &probes)) {
                 if probers.len() < PROBERS_MAX && probers.iter().all(|it| *it.endpoint != endpoint)
@@ -147,14 +148,14 @@ impl Observer {
             }
             // Delays of this process can use up the window before a silent endpoint counts as hung.
             let is_undecided = |it: &Probe| it.age < HANG && it.failure.is_none() && !it.responds();
-            let is_patient = probes.iter().any(is_undecided)
-                || began.elapsed() < self.patience && probes.iter().any(Probe::is_incomplete);
+            let should_wait = probes.iter().any(is_undecided)
+                || started_at.elapsed() < self.max_wait && probes.iter().any(Probe::is_incomplete);
             let cluster = Cluster::new(list.as_ref(), probes);
             let can_end_early = match pace {
                 Pace::Sparse => is_working(&cluster) && have_same_list(&cluster.probes),
                 Pace::Continuous => is_calm(&cluster),
             };
-            if can_end_early || began.elapsed() >= WINDOW && !is_patient {
+            if can_end_early || started_at.elapsed() >= WINDOW && !should_wait {
                 self.remember(&cluster, list);
                 return Cluster { shell: self.shell.clone(), ..cluster };
             }
@@ -180,9 +181,9 @@ fn have_same_list(probes: &[Probe]) -> bool {
 
 /// Sleeps for one tick, and records how late this process woke up.
 async fn tick(probers: &[Arc<Prober>]) {
-    let began = Instant::now();
+    let started_at = Instant::now();
     sleep(TICK).await;
-    let delay = began.elapsed().saturating_sub(TICK);
+    let delay = started_at.elapsed().saturating_sub(TICK);
     for prober in probers {
         let mut probe = prober.probe.lock();
         probe.age += TICK;
@@ -194,8 +195,8 @@ async fn tick(probers: &[Arc<Prober>]) {
 fn missing_endpoints(list: &pb::MemberListResponse, probes: &[Probe]) -> Vec<Endpoint> {
     let is_found = |id| {
         // A metrics-only port returns no response header.
-        let is_own = |it: &Probe| it.header().is_some_and(|header| header.member_id == id);
-        probes.iter().any(|it| is_own(it) && !it.is_balanced && !it.is_proxy())
+        let is_this_member = |it: &Probe| it.header().is_some_and(|header| header.member_id == id);
+        probes.iter().any(|it| is_this_member(it) && !it.is_balanced && !it.is_proxy())
     };
     let missing = list.members.iter().filter(|member| !is_found(member.id));
     let urls = missing.flat_map(|member| &member.client_ur_ls).take(PROBERS_MAX);

@@ -61,9 +61,9 @@ impl Calls {
     pub(crate) fn pauses(&self, margin: Duration) -> Vec<Duration> {
         /// The largest latency that network distance can explain: two round trips between continents.
         const DISTANCE_MAX: Duration = Duration::from_millis(600);
-        let quickest = self.times.iter().copied().fold(DISTANCE_MAX, Duration::min);
+        let fastest = self.times.iter().copied().fold(DISTANCE_MAX, Duration::min);
         let all = self.times.iter().copied().chain([self.pending()]);
-        all.filter(|time| *time >= quickest + margin).collect()
+        all.filter(|time| *time >= fastest + margin).collect()
     }
 }
 
@@ -120,19 +120,20 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Records that `list` came from a linearizable read that ran from `began` to `ended`.
-    pub(crate) fn confirm_list(&mut self, began: Instant, ended: Instant) {
+    /// Records that `list` came from a linearizable read that ran from `started_at` to `ended_at`.
+    pub(crate) fn confirm_list(&mut self, started_at: Instant, ended_at: Instant) {
         let ids: BTreeSet<u64> =
             self.list.iter().flat_map(|list| &list.members).map(|member| member.id).collect();
-        let from = self.membership.as_ref().filter(|it| it.ids == ids).map_or(ended, |it| it.from);
-        self.membership = Some(Membership { ids, from, until: began });
+        let from =
+            self.membership.as_ref().filter(|it| it.ids == ids).map_or(ended_at, |it| it.from);
+        self.membership = Some(Membership { ids, from, until: started_at });
     }
 
     /// Whether the two endpoints had different memberships at the same time. Comparing only the latest lists would also
     /// flag a lagging member or a membership change.
     pub(crate) fn contradicts(&self, other: &Self) -> bool {
-        let (Some(one), Some(two)) = (&self.membership, &other.membership) else { return false };
-        one.ids != two.ids && one.from.max(two.from) < one.until.min(two.until)
+        let (Some(left), Some(right)) = (&self.membership, &other.membership) else { return false };
+        left.ids != right.ids && left.from.max(right.from) < left.until.min(right.until)
     }
 
     pub(crate) fn is_secure(&self) -> bool {
@@ -145,8 +146,9 @@ impl Probe {
     }
 
     pub(crate) fn version(&self) -> Option<&str> {
-        let told = self.status.as_ref().map(|status| &*status.version);
-        told.or_else(|| Some(self.positive("etcd_server_version").next()?.label("server_version")))
+        let reported = self.status.as_ref().map(|status| &*status.version);
+        reported
+            .or_else(|| Some(self.positive("etcd_server_version").next()?.label("server_version")))
     }
 
     pub(crate) fn leader(&self) -> Option<u64> {
@@ -159,8 +161,8 @@ impl Probe {
     }
 
     pub(crate) fn header(&self) -> Option<&pb::ResponseHeader> {
-        let listed = || self.list.as_ref()?.header.as_ref();
-        self.status.as_ref().and_then(|status| status.header.as_ref()).or_else(listed)
+        let list_header = || self.list.as_ref()?.header.as_ref();
+        self.status.as_ref().and_then(|status| status.header.as_ref()).or_else(list_header)
     }
 
     pub(crate) fn member_id(&self) -> Option<u64> {
@@ -198,7 +200,7 @@ impl Probe {
     }
 
     /// Describes why the endpoint does not respond.
-    pub(crate) fn silence(&self) -> String {
+    pub(crate) fn no_response_reason(&self) -> String {
         let reason = match &self.failure {
             Some(Failure::Refused) => "the connection is refused",
             Some(Failure::Tls(reason) | Failure::Other(reason)) => reason,
@@ -222,7 +224,7 @@ impl Probe {
     }
 
     /// Returns the lower of the metric's values in the two scrapes, or 0 if the metric is missing.
-    pub(crate) fn lasting(&self, name: &str) -> f64 {
+    pub(crate) fn sustained_value(&self, name: &str) -> f64 {
         let values = self.scrapes.iter().flatten().map(|scrape| scrape.value(name).unwrap_or(0.0));
         values.reduce(f64::min).unwrap_or(0.0)
     }
@@ -254,18 +256,18 @@ impl Probe {
     }
 
     pub(crate) fn has_leader(&self) -> Option<bool> {
-        let told = self.status.as_ref().map(|status| status.leader != 0);
-        told.or_else(|| Some(self.value("etcd_server_has_leader")? > 0.0))
+        let reported = self.status.as_ref().map(|status| status.leader != 0);
+        reported.or_else(|| Some(self.value("etcd_server_has_leader")? > 0.0))
     }
 
     pub(crate) fn applied(&self) -> Option<u64> {
-        let told = self.status.as_ref().map(|status| status.raft_applied_index);
-        told.or_else(|| Some(self.value("etcd_server_proposals_applied_total")? as u64))
+        let reported = self.status.as_ref().map(|status| status.raft_applied_index);
+        reported.or_else(|| Some(self.value("etcd_server_proposals_applied_total")? as u64))
     }
 
     /// Whether proposals were pending at both scrapes, and no proposal was applied in between.
     pub(crate) fn has_stuck_proposals(&self) -> bool {
-        self.lasting("etcd_server_proposals_pending") > 0.0
+        self.sustained_value("etcd_server_proposals_pending") > 0.0
             && self.growth("etcd_server_proposals_applied_total", ALL) == 0.0
     }
 
@@ -285,8 +287,8 @@ impl Probe {
 
     pub(crate) fn quota_bytes(&self) -> Option<u64> {
         let bytes = self.value("etcd_server_quota_backend_bytes").map(|bytes| bytes as u64);
-        let told = || self.status.as_ref()?.db_size_quota.try_into().ok();
-        bytes.or_else(told).filter(|bytes| *bytes > 0)
+        let reported = || self.status.as_ref()?.db_size_quota.try_into().ok();
+        bytes.or_else(reported).filter(|bytes| *bytes > 0)
     }
 
     pub(crate) fn free_bytes(&self) -> Option<u64> {

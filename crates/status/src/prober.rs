@@ -60,10 +60,10 @@ pub(crate) struct Prober {
 
 impl Prober {
     pub(crate) async fn run(self: Arc<Self>) {
-        tokio::join!(self.keep_calling(), self.keep_scraping());
+        tokio::join!(self.poll_endpoint(), self.poll_metrics());
     }
 
-    async fn keep_scraping(&self) {
+    async fn poll_metrics(&self) {
         loop {
             let sent = Timestamp::now();
             let page = metrics_page(&self.endpoint, self.client.tls()).await;
@@ -100,7 +100,7 @@ impl Prober {
         }
     }
 
-    async fn keep_calling(&self) {
+    async fn poll_endpoint(&self) {
         let tls = self.client.tls();
         let timeouts = self.client.timeouts();
         loop {
@@ -138,8 +138,8 @@ impl Prober {
                 return error;
             }
             tokio::select! {
-                error = self.keep_asking_status(&channel) => return error,
-                error = self.keep_reading(&channel) => return error,
+                error = self.poll_status(&channel) => return error,
+                error = self.poll_reads(&channel) => return error,
                 // Every member must accept the newest token, whichever member issued it.
                 _ = logins.changed() => {}
             }
@@ -162,7 +162,7 @@ impl Prober {
             }
             // An older token may have expired, so its refusal is no fault.
             let fresh = login.filter(|_| self.initial_login.has_changed().unwrap_or(false));
-            let began = Instant::now();
+            let started_at = Instant::now();
             let error = match self.status(channel).await {
                 Err(error @ Error::Unavailable(_)) => return Err(error),
                 Err(error @ Error::Unauthenticated(_)) => error,
@@ -173,14 +173,19 @@ impl Prober {
                     let mut probe = self.probe.lock();
                     probe.login_error = None;
                     probe.token_refusal = None;
-                    probe.local.times.extend((self.pace == Pace::Sparse).then(|| began.elapsed()));
+                    probe
+                        .local
+                        .times
+                        .extend((self.pace == Pace::Sparse).then(|| started_at.elapsed()));
                     return Ok(());
                 }
             };
             let error = printable(&error.to_string());
             let refusal = fresh.filter(|_| error.contains(INVALID_TOKEN)).map(|login| {
                 let issuer = printable(&login.endpoint.to_string());
-                format!("A token that {issuer} has just issued fails here: {error}.")
+                format!(
+                    "A token that {issuer} has just issued is rejected by this member: {error}."
+                )
             });
             let delay = delay.take().filter(|_| refusal.is_none());
             let reason = match (&channel.token, has_user) {
@@ -238,7 +243,7 @@ impl Prober {
         Ok(())
     }
 
-    async fn keep_asking_status(&self, channel: &Channel) -> Error {
+    async fn poll_status(&self, channel: &Channel) -> Error {
         if self.pace == Pace::Sparse {
             // `authenticate` has just made this call.
             sleep(SPARSE_CALL_INTERVAL).await;
@@ -256,19 +261,19 @@ impl Prober {
         }
     }
 
-    async fn keep_reading(&self, channel: &Channel) -> Error {
+    async fn poll_reads(&self, channel: &Channel) -> Error {
         let list = |linearizable| async move {
-            let began = Instant::now();
+            let started_at = Instant::now();
             let list =
                 channel.cluster().member_list(pb::MemberListRequest { linearizable }).await?;
             self.update(|probe| probe.list = Some(list.into_inner()));
             if linearizable {
-                self.update(|probe| probe.confirm_list(began, Instant::now()));
+                self.update(|probe| probe.confirm_list(started_at, Instant::now()));
             }
             Ok::<_, Error>(())
         };
         // Errors need not end the polling, because the `Status` calls detect a lost connection.
-        let keep_reading = async {
+        let poll_reads = async {
             while !self.update(|probe| probe.is_proxy()) {
                 let _ = self.timed(|probe| &mut probe.reads, list(true)).await;
             }
@@ -277,7 +282,7 @@ impl Prober {
         // The local list needs no quorum. A learner rejects both kinds of calls.
         let result = match self.pace {
             Pace::Continuous => match list(false).await {
-                Ok(()) => keep_reading.await,
+                Ok(()) => poll_reads.await,
                 error => error,
             },
             Pace::Sparse
@@ -294,7 +299,7 @@ impl Prober {
                         Ok(())
                     }
                 };
-                tokio::try_join!(keep_reading, fallback).map(drop)
+                tokio::try_join!(poll_reads, fallback).map(drop)
             }
         };
         if let Err(error) = result {
@@ -312,14 +317,14 @@ impl Prober {
         select: fn(&mut Probe) -> &mut Calls,
         call: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Error> {
-        let began = Instant::now();
-        self.update(|probe| select(probe).pending_since = Some(began));
+        let started_at = Instant::now();
+        self.update(|probe| select(probe).pending_since = Some(started_at));
         let result = call.await;
         let interval = self.update(|probe| {
             let calls = select(probe);
             calls.pending_since = None;
             calls.error = result.as_ref().err().map(|error| printable(&error.to_string()));
-            calls.times.extend(result.is_ok().then(|| began.elapsed()));
+            calls.times.extend(result.is_ok().then(|| started_at.elapsed()));
             CALL_INTERVALS_MILLIS[calls.times.len() % CALL_INTERVALS_MILLIS.len()]
         });
         sleep(match self.pace {

@@ -42,7 +42,7 @@ impl ClockOffset {
         (self.min - other.max).max(other.min - self.max).max(0.0)
     }
 
-    pub(crate) fn middle(self) -> f64 {
+    pub(crate) fn midpoint(self) -> f64 {
         self.min.midpoint(self.max)
     }
 }
@@ -72,7 +72,7 @@ impl Sample {
     /// Returns a label's value, or an empty string if the label is absent.
     pub fn label(&self, name: &str) -> &str {
         let value =
-            self.labels.split(',').find_map(|one| one.strip_prefix(name)?.strip_prefix("=\""));
+            self.labels.split(',').find_map(|pair| pair.strip_prefix(name)?.strip_prefix("=\""));
         value.and_then(|value| value.split('"').next()).unwrap_or_default()
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Options are passed as variables before the command, because etcdctl rejects a flag whose variable is also set.
 
+use std::ffi::OsStr;
 use std::path::{Path, absolute};
 
 use etched_client::{ClientConfig, Timeouts};
@@ -27,9 +28,9 @@ impl Shell {
             ("USER", access.user.as_ref().map(|(name, _password)| name.clone())),
             ("DIAL_TIMEOUT", dial.map(|dial| format!("{}ms", dial.as_millis()))),
         ];
-        let variables = options
-            .into_iter()
-            .filter_map(|(name, value)| Some(format!(" ETCDCTL_{name}={}", quote(&value?))));
+        let variables = options.into_iter().filter_map(|(name, value)| {
+            Some(format!(" ETCDCTL_{name}={}", shell_quote(&mask_controls(&value?))))
+        });
         Self { variables: variables.collect() }
     }
 
@@ -46,16 +47,42 @@ impl Shell {
     /// Returns the variable assignments. `ETCDCTL_DISCOVERY_SRV` is cleared because it would take precedence over the
     /// endpoints.
     fn assignments(&self, endpoints: &str) -> String {
-        format!("ETCDCTL_ENDPOINTS={} ETCDCTL_DISCOVERY_SRV={}", quote(endpoints), self.variables)
+        let endpoints = shell_quote(&mask_controls(endpoints));
+        format!("ETCDCTL_ENDPOINTS={endpoints} ETCDCTL_DISCOVERY_SRV={}", self.variables)
     }
 }
 
-/// Quotes `text` as one shell word. Control characters are replaced, because a terminal interprets them even inside
-/// quotes.
-fn quote(text: &str) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:,@".contains(letter);
-    match text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace(char::is_control, "?").replace('\'', r"'\''")),
+/// Quotes `text` as one POSIX shell word. Line breaks and other control characters are preserved.
+pub fn shell_quote(text: &impl AsRef<OsStr>) -> String {
+    let text = text.as_ref().to_string_lossy();
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "/._-:,@".contains(character);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.into_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// Replaces control characters, because a terminal interprets them even inside quotes.
+fn mask_controls(text: &str) -> String {
+    text.replace(char::is_control, "?")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_words_with_special_characters_are_quoted() {
+        assert_eq!(shell_quote(&"https://a:1,https://b:2"), "https://a:1,https://b:2");
+        assert_eq!(shell_quote(&""), "''");
+        assert_eq!(shell_quote(&"a b\n$c"), "'a b\n$c'");
+        assert_eq!(shell_quote(&"it's"), r"'it'\''s'");
+    }
+
+    #[test]
+    fn suggested_commands_contain_no_control_characters() {
+        let command = Shell::default().command("a\x1b\n", "etcdctl version");
+        assert_eq!(command, "ETCDCTL_ENDPOINTS='a??' ETCDCTL_DISCOVERY_SRV= etcdctl version");
     }
 }

@@ -55,7 +55,9 @@ impl<'c> State<'c> {
             Self::DiskHangs
         } else if probe.has_leader() == Some(false) {
             if cluster.leader().is_some() { Self::CutOff } else { Self::NoLeader }
-        } else if gets_snapshot(cluster, member) || matches!(phase, "starting" | "catching_up") {
+        } else if is_receiving_snapshot(cluster, member)
+            || matches!(phase, "starting" | "catching_up")
+        {
             Self::CatchingUp
         } else if is_cut_off && !probe.reads.succeed() || reason == Some("cut_off") {
             Self::CutOff
@@ -85,7 +87,7 @@ impl<'c> State<'c> {
         let is_heard = cluster.witnesses(id).any(|other| other.probe.hears(id));
         let has_exited = faults.contains(&LinkFault::Refused);
         let reported = |name| cluster.reported(name, "peer", id).filter(|_| !has_exited);
-        let waiting = reported("etched_peer_waiting").map(|sample| sample.label("reason"));
+        let wait_reason = reported("etched_peer_waiting").map(|sample| sample.label("reason"));
         let is_repairing = reported("etched_peer_repair_in_progress").is_some();
         let is_linked =
             is_heard && !has_exited || faults.is_empty() && cluster.witnesses(id).next().is_some();
@@ -100,7 +102,7 @@ impl<'c> State<'c> {
         // endpoint and the member is not the leader.
         let is_unconfirmed = cluster.witnesses(id).next().is_none()
             && cluster.leader().is_some_and(|leader| leader == id || !probe.is_given);
-        match (&probe.failure, waiting) {
+        match (&probe.failure, wait_reason) {
             (_, Some("needs_peers")) if is_repairing && cluster.leader().is_some() => {
                 Self::Repairing
             }
@@ -108,7 +110,7 @@ impl<'c> State<'c> {
             _ if is_repairing => Self::Repairing,
             // A forwarded port with no server behind it also aborts the handshake.
             (Some(Failure::Tls(_)), _) if !has_exited && has_tls_options => Self::TlsFails,
-            _ if gets_snapshot(cluster, member) => Self::CatchingUp,
+            _ if is_receiving_snapshot(cluster, member) => Self::CatchingUp,
             _ if cluster.is_listed && member.listed.client_ur_ls.is_empty() => {
                 if is_heard {
                     Self::CatchingUp
@@ -145,7 +147,7 @@ impl<'c> State<'c> {
     }
 
     /// Whether the member definitely cannot acknowledge entries, regardless of the state of the other members.
-    pub(crate) fn is_out(self) -> bool {
+    pub(crate) fn is_unavailable(self) -> bool {
         matches!(
             self,
             Self::DiskHangs
@@ -186,7 +188,7 @@ impl<'c> State<'c> {
 
 /// Whether a snapshot is being sent to the member. A working link is also required, because a transfer to a vanished
 /// member counts as in flight until it times out.
-pub(crate) fn gets_snapshot(cluster: &Cluster, member: &Member) -> bool {
+pub(crate) fn is_receiving_snapshot(cluster: &Cluster, member: &Member) -> bool {
     cluster.reported("etcd_network_snapshot_send_inflights_total", "To", member.id()).is_some()
         && cluster
             .witnesses(member.id())

@@ -59,7 +59,7 @@ pub(crate) fn with_third(third: Probe) -> Report {
     report("m", [serving(1, ""), serving(2, ""), third])
 }
 
-pub(crate) fn found(report: &Report) -> String {
+pub(crate) fn finding_ids(report: &Report) -> String {
     let all = report
         .findings
         .iter()
@@ -78,7 +78,7 @@ fn a_metric_gives_a_finding_only_while_it_shows_a_fault() {
         )
     };
     let busy = "etched_client_requests_total{client=\"a\"} +9000\netcd_server_proposals_applied_total +9000";
-    for (metrics, wanted) in [
+    for (metrics, expected) in [
         (&*used(79, ""), ""),
         (&used(99, ""), "quota-near m3"),
         (&used(30, "etcd_debugging_mvcc_keys_total 1"), "no-compaction -"),
@@ -98,8 +98,8 @@ fn a_metric_gives_a_finding_only_while_it_shows_a_fault() {
         (&format!("{busy}\netcd_server_proposals_pending 900"), "client-flood m3"),
     ] {
         let report = with_third(serving(3, metrics));
-        assert_eq!(found(&report), wanted, "{metrics}");
-        assert_eq!(report.health == Health::Healthy, wanted.is_empty());
+        assert_eq!(finding_ids(&report), expected, "{metrics}");
+        assert_eq!(report.health == Health::Healthy, expected.is_empty());
     }
 }
 
@@ -117,14 +117,20 @@ fn repeated_pauses_are_a_fault_but_distance_and_one_pause_are_not() {
         reads: calls(reads),
         ..serving(id, "")
     };
-    assert_eq!(found(&with_third(timed(3, &[150; 20], &[450; 7]))), "");
-    assert_eq!(found(&with_third(timed(3, &[1, 1900], &[1, 1900]))), "");
-    assert_eq!(found(&with_third(Probe { own_delay: SPAN / 2, ..timed(3, PAUSES, PAUSES) })), "");
+    assert_eq!(finding_ids(&with_third(timed(3, &[150; 20], &[450; 7]))), "");
+    assert_eq!(finding_ids(&with_third(timed(3, &[1, 1900], &[1, 1900]))), "");
+    assert_eq!(
+        finding_ids(&with_third(Probe { own_delay: SPAN / 2, ..timed(3, PAUSES, PAUSES) })),
+        ""
+    );
     let late = |id| serving(id, "etched_recent_tick_delay_seconds 0.1");
-    assert_eq!(found(&report("m", [1, 2, 3].map(late))), "");
-    assert_eq!(found(&with_third(timed(3, PAUSES, PAUSES))), "member-slow m3");
-    assert_eq!(found(&with_third(timed(3, &[1], PAUSES))), "link-slow m3");
-    assert_eq!(found(&report("m", [1, 2, 3].map(|id| timed(id, &[1], PAUSES)))), "link-slow m1");
+    assert_eq!(finding_ids(&report("m", [1, 2, 3].map(late))), "");
+    assert_eq!(finding_ids(&with_third(timed(3, PAUSES, PAUSES))), "member-slow m3");
+    assert_eq!(finding_ids(&with_third(timed(3, &[1], PAUSES))), "link-slow m3");
+    assert_eq!(
+        finding_ids(&report("m", [1, 2, 3].map(|id| timed(id, &[1], PAUSES)))),
+        "link-slow m1"
+    );
 }
 
 #[test]
@@ -139,12 +145,12 @@ fn a_leader_loses_packets_if_its_followers_pause_longer_than_itself() {
         ([&[], &[900], &[900]], ""),
         ([&[], &[], &[400, 400]], ""),
     ];
-    for (pauses, wanted) in cases {
+    for (pauses, expected) in cases {
         let probes = [1, 2, 3].map(|id: u8| Probe {
             reads: calls(&[&[1], pauses[usize::from(id) - 1]].concat()),
             ..serving(id.into(), "")
         });
-        assert_eq!(found(&report("m", probes)), wanted, "{pauses:?}");
+        assert_eq!(finding_ids(&report("m", probes)), expected, "{pauses:?}");
     }
 }
 
@@ -156,7 +162,7 @@ fn lost_segments_name_the_leader_only_if_all_its_links_lose_them() {
              etched_peer_lost_segments_total{{peer=\"{peer}\"}} {lost}\n"
         )
     };
-    for (sent, [to_second, to_third, from_third], wanted) in [
+    for (sent, [to_second, to_third, from_third], expected) in [
         (200, ["+20", "+9", "+9"], "link-slow m1"),
         (20, ["+2", "+1", "+1"], "link-slow m1"),
         (200, ["+1", "+20", "+20"], "link-slow m3"),
@@ -169,7 +175,11 @@ fn lost_segments_name_the_leader_only_if_all_its_links_lose_them() {
         let leader = serving(1, &(counts(2, sent, to_second) + &counts(3, sent, to_third)));
         let probes = vec![leader, serving(2, ""), serving(3, &counts(1, sent, from_third))];
         let cluster = Cluster::new(Some(&list("m", &[1, 2, 3])), probes);
-        assert_eq!(found(&diagnose(&cluster)), wanted, "{to_second} {to_third} {from_third}");
+        assert_eq!(
+            finding_ids(&diagnose(&cluster)),
+            expected,
+            "{to_second} {to_third} {from_third}"
+        );
         assert_eq!(crate::rules::is_calm(&cluster), to_second == "90");
     }
     let only_link = with_third(serving(3, &counts(1, 200, "+20")));
@@ -178,11 +188,11 @@ fn lost_segments_name_the_leader_only_if_all_its_links_lose_them() {
 
 #[test]
 fn a_short_pause_of_a_read_extends_the_observation() {
-    for (reads, wanted) in [([1, 20], true), ([300, 320], true), ([1, 100], false)] {
+    for (reads, expected) in [([1, 20], true), ([300, 320], true), ([1, 100], false)] {
         let third = Probe { reads: calls(&reads), ..serving(3, "") };
         let probes = vec![serving(1, ""), serving(2, ""), third];
         let cluster = Cluster::new(Some(&list("m", &[1, 2, 3])), probes);
-        assert_eq!(crate::rules::is_calm(&cluster), wanted, "{reads:?}");
+        assert_eq!(crate::rules::is_calm(&cluster), expected, "{reads:?}");
     }
 }
 
@@ -190,9 +200,9 @@ fn a_short_pause_of_a_read_extends_the_observation() {
 fn what_was_not_seen_is_not_healthy() {
     let unreachable = Probe { url: "http://m3:1".to_owned(), ..Probe::default() };
     let other_server = Probe { url: unreachable.url.clone(), ..serving(9, "") };
-    let asked_late = Probe { is_connected: true, ..unreachable.clone() };
+    let probed_late = Probe { is_connected: true, ..unreachable.clone() };
     let unproven = Probe { reads: Calls::default(), ..serving(3, "") };
-    for third in [unreachable, other_server, unproven, asked_late] {
+    for third in [unreachable, other_server, unproven, probed_late] {
         let report = with_third(third);
         assert_eq!(
             (report.health, report.can_lose, report.is_settled),
@@ -207,16 +217,16 @@ fn what_was_not_seen_is_not_healthy() {
 
 #[test]
 fn reads_prove_no_writes_while_the_disks_of_a_quorum_hang() {
-    let hangs = |id| serving(id, "etched_wal_write_pending_seconds 5");
-    let report = report("m", [serving(1, ""), hangs(2), hangs(3)]);
-    assert_eq!(found(&report), "no-quorum -, disk-hangs m2, disk-hangs m3");
+    let stalled = |id| serving(id, "etched_wal_write_pending_seconds 5");
+    let report = report("m", [serving(1, ""), stalled(2), stalled(3)]);
+    assert_eq!(finding_ids(&report), "no-quorum -, disk-hangs m2, disk-hangs m3");
     assert_eq!(report.health, Health::Unavailable);
 }
 
 #[test]
 fn the_others_tell_why_a_client_port_is_closed() {
     let full = "etched_peer_waiting{peer=\"3\",reason=\"full_disk\"} 1";
-    for (metrics, wanted) in [
+    for (metrics, expected) in [
         ("", ""),
         ("etched_peer_repair_in_progress{peer=\"3\"} 1", "member-repairing m3"),
         (full, "disk-full m3"),
@@ -230,7 +240,10 @@ fn the_others_tell_why_a_client_port_is_closed() {
             failure: Some(Failure::Refused),
             ..Probe::default()
         };
-        assert_eq!(found(&report("m", [serving(1, metrics), serving(2, ""), closed])), wanted);
+        assert_eq!(
+            finding_ids(&report("m", [serving(1, metrics), serving(2, ""), closed])),
+            expected
+        );
     }
 }
 
@@ -240,25 +253,25 @@ fn a_name_cannot_control_a_terminal() {
         "ä\x1b[2J\n\u{9b}\u{202e}",
         [1, 2, 3].map(|id| serving(id, "etched_disk_available_bytes 0")),
     );
-    let shown = r"ä\u{1b}[2J\n\u{9b}\u{202e}1";
-    assert_eq!(report.members[0].name, shown);
-    assert!(report.findings[0].summary.contains(shown));
+    let escaped = r"ä\u{1b}[2J\n\u{9b}\u{202e}1";
+    assert_eq!(report.members[0].name, escaped);
+    assert!(report.findings[0].summary.contains(escaped));
 }
 
 /// Whether `separate-clusters` is reported when the user specifies only the first member's endpoint.
 fn are_separate(first: Probe, third: Probe) -> bool {
     let probes = [Probe { is_given: true, ..first }, serving(2, ""), third];
-    found(&report("m", probes)).starts_with("separate-clusters")
+    finding_ids(&report("m", probes)).starts_with("separate-clusters")
 }
 
 #[test]
 fn a_listed_member_in_another_cluster_is_reported_but_an_unrelated_server_is_not() {
-    for (id, wanted) in [(3, true), (9, false)] {
+    for (id, expected) in [(3, true), (9, false)] {
         let first = Probe { list: Some(list("m", &[1, 2, 3])), ..serving(1, "") };
         let mut third = Probe { list: Some(list("m", &[id])), ..serving(3, "") };
         third.status.as_mut().unwrap().header =
             Some(pb::ResponseHeader { cluster_id: 7, member_id: id, ..Default::default() });
-        assert_eq!(are_separate(first, third), wanted, "{id}");
+        assert_eq!(are_separate(first, third), expected, "{id}");
     }
 }
 
@@ -267,7 +280,7 @@ fn sides_with_one_cluster_id_are_separate_only_if_their_members_differ_at_the_sa
     const OLD: &[u64] = &[1, 2, 3];
     const NEW: &[u64] = &[3];
     let start = Instant::now();
-    let leading = |id: u64, reads: [(u32, &[u64]); 2]| {
+    let with_leader = |id: u64, reads: [(u32, &[u64]); 2]| {
         let mut probe = serving(id, "");
         probe.status.as_mut().unwrap().leader = id;
         for (step, ids) in reads {
@@ -276,14 +289,14 @@ fn sides_with_one_cluster_id_are_separate_only_if_their_members_differ_at_the_sa
         }
         probe
     };
-    for (case, reads, wanted) in [
+    for (case, reads, expected) in [
         ("two sides", [(1, NEW), (6, NEW)], true),
         ("an election", [(1, OLD), (6, OLD)], false),
         ("a change in flight", [(1, OLD), (6, NEW)], false),
         ("the first member lags", [(6, NEW), (9, NEW)], false),
     ] {
-        let first = leading(1, [(0, OLD), (5, OLD)]);
-        assert_eq!(are_separate(first, leading(3, reads)), wanted, "{case}");
+        let first = with_leader(1, [(0, OLD), (5, OLD)]);
+        assert_eq!(are_separate(first, with_leader(3, reads)), expected, "{case}");
     }
 }
 
@@ -301,7 +314,7 @@ fn lists_under_one_leader_are_reported_only_if_they_differ_at_the_same_time() {
         }
         probe
     };
-    for (case, version, reads, wanted) in [
+    for (case, version, reads, expected) in [
         ("for good", "3.7.0", vec![(3, FEWER), (8, FEWER)], "member-lists-differ -"),
         ("a change in flight", "3.7.0", vec![(3, ALL), (8, FEWER)], ""),
         ("it lags", "3.7.0", vec![(0, FEWER), (2, FEWER)], ""),
@@ -310,6 +323,6 @@ fn lists_under_one_leader_are_reported_only_if_they_differ_at_the_same_time() {
     ] {
         let first = listing(1, "3.7.0", &[(2, ALL), (7, ALL)]);
         let probes = [first, serving(2, ""), listing(3, version, &reads)];
-        assert_eq!(found(&report("m", probes)), wanted, "{case}");
+        assert_eq!(finding_ids(&report("m", probes)), expected, "{case}");
     }
 }

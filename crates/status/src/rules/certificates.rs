@@ -40,9 +40,14 @@ fn certificates(probe: &Probe) -> BTreeSet<Certificate<'_>> {
         let [port, kind, name] = ["port", "kind", "name"].map(|label| sample.label(label));
         Certificate { expiry: sample.value as i64, port, kind, name }
     });
-    let shown = probe.certificate.iter().filter(|_| !probe.is_etched());
+    let presented = probe.certificate.iter().filter(|_| !probe.is_etched());
     exported
-        .chain(shown.map(|it| Certificate { expiry: it.time, port: "client", kind: "", name: "" }))
+        .chain(presented.map(|it| Certificate {
+            expiry: it.time,
+            port: "client",
+            kind: "",
+            name: "",
+        }))
         .collect()
 }
 
@@ -53,16 +58,16 @@ pub(super) fn next_expiry(probe: &Probe) -> Option<i64> {
 
 pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut named = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for member in facts.cluster.responding() {
         for failed in member.probe.positive("etched_certificate_reload_failed") {
             let predicate = format!(
-                "refuses a changed TLS file of its {} port",
+                "cannot load a changed TLS file for its {} port",
                 printable(failed.label("port"))
             );
             findings.push(
                 Finding::for_member(Condition::CertificateRefused, member, &predicate)
-                    .evidence("It still uses the former contents.")
+                    .evidence("It still uses the previous contents.")
                     .advise("The member's log gives the reason. Correct the file before the member restarts.", facts.log_command(Some(member))),
             );
         }
@@ -76,7 +81,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
         {
             // Report each CA and client certificate only once, because all members report the same ones.
             let finding = expires(facts, member, it);
-            if it.kind.is_empty() || named.insert((it.name, it.expiry, finding.severity)) {
+            if it.kind.is_empty() || reported.insert((it.name, it.expiry, finding.severity)) {
                 findings.push(finding);
             }
         }
@@ -101,8 +106,10 @@ fn expires(facts: &Facts<'_>, member: &Member, certificate: Certificate<'_>) -> 
         .find(|it| it.name == "etched_certificate_expires_soon" && it.label("port") == port)
     {
         Some(is_due) => is_due.value == 0.0,
-        None => member.probe.certificate.as_ref().is_some_and(|shown| {
-            !shown.is_near() && shown.time < now + NOTICE && expiry - now > (shown.time - now) / 2
+        None => member.probe.certificate.as_ref().is_some_and(|presented| {
+            !presented.is_near()
+                && presented.time < now + NOTICE
+                && expiry - now > (presented.time - now) / 2
         }),
     };
     let is_used = uses_tls(facts, member, &port);
@@ -155,15 +162,15 @@ fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<F
             certificates(&it.probe).iter().find(|it| it.kind.is_empty() && it.port == port)?.expiry,
         )
     };
-    let own = expiry(member)?;
+    let member_expiry = expiry(member)?;
     let newest = facts.cluster.responding().filter_map(expiry).max()?;
-    let gap = newest.saturating_sub(own);
+    let gap = newest.saturating_sub(member_expiry);
     let since = newest - if gap > DAY { DAY } else { SAME_COMMAND };
     let renewed: Vec<_> =
         facts.cluster.responding().filter(|it| expiry(it) >= Some(since)).collect();
-    let are_most = 2 * renewed.len() > facts.cluster.members.len();
-    let severity = if are_most && gap > DAY { Warning } else { Note };
-    (gap > SAME_COMMAND && (are_most || gap > DAY) && newest > facts.cluster.now + NOTICE).then(
+    let is_majority = 2 * renewed.len() > facts.cluster.members.len();
+    let severity = if is_majority && gap > DAY { Warning } else { Note };
+    (gap > SAME_COMMAND && (is_majority || gap > DAY) && newest > facts.cluster.now + NOTICE).then(
         || {
             Finding::for_member(
                 Condition::RenewalMissing,
@@ -173,7 +180,7 @@ fn older_certificate(facts: &Facts<'_>, member: &Member, port: &str) -> Option<F
             .severity(severity)
             .evidence(format!(
                 "The certificate is valid until {}; the newest one is valid until {}.",
-                date(own),
+                date(member_expiry),
                 date(newest)
             ))
             .advise(INSTALL, LIST)
@@ -186,17 +193,20 @@ fn authorities(member: &Member) -> Vec<Certificate<'_>> {
 }
 
 fn other_authorities(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
-    let own = Some(authorities(member)).filter(|own| !own.is_empty())?;
-    let others =
-        || facts.cluster.responding().map(authorities).filter(|it| !it.is_empty() && *it != own);
-    let usual = others()
-        .find(|one| 2 * others().filter(|it| it == one).count() > facts.cluster.members.len())?;
-    let describe = |all: &[Certificate<'_>], except: &[Certificate<'_>]| {
-        let first = all.iter().find(|it| !except.contains(it))?;
+    let member_cas = Some(authorities(member)).filter(|member_cas| !member_cas.is_empty())?;
+    let others = || {
+        facts.cluster.responding().map(authorities).filter(|it| !it.is_empty() && *it != member_cas)
+    };
+    let majority_cas = others().find(|candidate| {
+        2 * others().filter(|it| it == candidate).count() > facts.cluster.members.len()
+    })?;
+    let describe = |all: &[Certificate<'_>], excluded: &[Certificate<'_>]| {
+        let first = all.iter().find(|it| !excluded.contains(it))?;
         Some(format!("\"{}\", which is valid until {}.", printable(first.name), date(first.expiry)))
     };
-    let lacks = describe(&usual, &own).map(|ca| format!("It lacks {ca}"));
-    let evidence = lacks.or_else(|| Some(format!("It also trusts {}", describe(&own, &usual)?)))?;
+    let missing = describe(&majority_cas, &member_cas).map(|ca| format!("It lacks {ca}"));
+    let evidence = missing
+        .or_else(|| Some(format!("It also trusts {}", describe(&member_cas, &majority_cas)?)))?;
     Some(
         Finding::for_member(
             Condition::RenewalMissing,
@@ -205,7 +215,7 @@ fn other_authorities(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
         )
         .evidence(evidence)
         .advise(
-            "Install the current files on all members before the next step of a change of CAs.",
+            "Install the current files on all members before the next step of the CA rotation.",
             LIST,
         ),
     )

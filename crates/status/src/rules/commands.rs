@@ -15,8 +15,8 @@ pub(super) const DISK_LOAD: &str = "iostat -x 1 5";
 impl Facts<'_> {
     /// Builds a read-only command for all user-specified endpoints.
     pub(super) fn at_given_endpoints(&self, command: &str) -> String {
-        let given = self.cluster.probes.iter().filter(|probe| probe.is_given);
-        self.cluster.shell.command(&endpoints(given), command)
+        let specified = self.cluster.probes.iter().filter(|probe| probe.is_given);
+        self.cluster.shell.command(&endpoints(specified), command)
     }
 
     pub(super) fn wait_command(&self) -> String {
@@ -34,9 +34,9 @@ impl Facts<'_> {
         // Prefer an endpoint that appears in the report. Servers that were each started standalone have the same IDs,
         // and the report includes only one of them.
         let rank = |probe: &&Probe| {
-            let is_at = |member: &Member| member.probe.url == probe.url;
-            let is_reported = cluster.members.iter().any(is_at);
-            (probe.is_given, is_reported, probe.reads.succeed(), subject.is_some_and(is_at))
+            let has_this_url = |member: &Member| member.probe.url == probe.url;
+            let is_reported = cluster.members.iter().any(has_this_url);
+            (probe.is_given, is_reported, probe.reads.succeed(), subject.is_some_and(has_this_url))
         };
         let best = cluster.probes.iter().filter(is_same_cluster).max_by_key(rank);
         cluster.shell.command(&endpoints(best), command)
@@ -71,11 +71,12 @@ impl Facts<'_> {
         let machine = Machine::of(member);
         let is_shared =
             self.cluster.members.iter().filter(|it| Machine::of(it) == machine).count() > 1;
-        let is_own = matches!(machine, Machine::Remote(_)) && !is_shared && !member.is_displaced;
+        let is_dedicated =
+            matches!(machine, Machine::Remote(_)) && !is_shared && !member.is_displaced;
         let script = format!(
             "'for unit in etched etcd; do systemctl -q is-enabled $unit && exec systemctl {verb} $unit; done'"
         );
-        is_own.then(|| machine.run(&script))
+        is_dedicated.then(|| machine.run(&script))
     }
 }
 
@@ -119,8 +120,10 @@ impl<'m> Machine<'m> {
         let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
         let is_local = host == "localhost"
             || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified());
-        let is_plain = host.starts_with(|letter: char| letter != '-')
-            && host.chars().all(|letter| letter.is_ascii_alphanumeric() || ".:_-".contains(letter));
+        let is_plain = host.starts_with(|character: char| character != '-')
+            && host
+                .chars()
+                .all(|character| character.is_ascii_alphanumeric() || ".:_-".contains(character));
         is_plain.then_some(if is_local { Self::Local } else { Self::Remote(host) })
     }
 

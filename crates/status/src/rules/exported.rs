@@ -40,7 +40,7 @@ fn condition(facts: &Facts<'_>, member: &Member, sample: &Sample) -> Finding {
     let predicate = format!("reports the condition {}", printable(id));
     Finding::for_member(Condition::UnknownCondition, member, &predicate)
         .severity(severity.unwrap_or(Warning))
-        .evidence("This version of etchedutl does not know that condition.")
+        .evidence("This version of etchedutl does not recognise that condition.")
         .advise("Read the member's log, or use the etchedutl of the member's release.", command)
 }
 
@@ -100,7 +100,7 @@ const fn describe(condition: Condition) -> Option<[&'static str; 3]> {
 /// `listen-peer-urls` is left to the link rules, because a proxy may forward the peer URL to a loopback port.
 fn setting(facts: &Facts<'_>, member: &Member, name: &str) -> Option<Finding> {
     let finding = match name {
-        "initial-cluster" => Finding::for_member(Condition::SettingIgnored, member, "is a cluster of its own")
+        "initial-cluster" => Finding::for_member(Condition::SettingIgnored, member, "is running as a single-member cluster")
             .evidence("Its --initial-cluster names several members, but its data directory was created for one."),
         "initial-advertise-peer-urls" => Finding::for_member(Condition::SettingIgnored, member, "advertises peer URLs that differ from the stored ones")
             .evidence("The other members use the stored peer URLs, not its --initial-advertise-peer-urls."),

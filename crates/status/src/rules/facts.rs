@@ -30,7 +30,7 @@ impl<'c> Facts<'c> {
     }
 
     pub(super) fn lacks_quorum(&self) -> bool {
-        self.voters(|state| !state.is_out()).len() < self.cluster.quorum()
+        self.voters(|state| !state.is_unavailable()).len() < self.cluster.quorum()
     }
 
     /// Whether the cluster commits entries, or `None` if unknown. A linearizable read proves that a quorum of processes
@@ -49,20 +49,20 @@ impl<'c> Facts<'c> {
     }
 
     /// Returns the faults of the link between two members, each with a description.
-    pub(super) fn link(&self, one: &Member, other: &Member) -> Vec<(LinkFault, String)> {
+    pub(super) fn link(&self, member: &Member, other: &Member) -> Vec<(LinkFault, String)> {
         let describe = |(at, from): (&Member, &Member)| {
             let fault = self.cluster.link_fault(at, from.id())?;
             let verb = match fault {
                 LinkFault::Refused => "gets \"connection refused\" at the peer port of",
-                LinkFault::Tls => "fails in the TLS handshake with",
-                LinkFault::OtherCluster => "finds another cluster ID at the peer URL of",
+                LinkFault::Tls => "fails the TLS handshake with",
+                LinkFault::OtherCluster => "finds a different cluster ID at the peer URL of",
                 LinkFault::Version => "has a version that is incompatible with the version of",
                 LinkFault::Disconnected => "has no connection to",
-                LinkFault::Silent => "gets no messages from",
+                LinkFault::Silent => "receives no messages from",
             };
             Some((fault, format!("{} {verb} {}.", at.name(), from.name())))
         };
-        [(one, other), (other, one)].into_iter().filter_map(describe).collect()
+        [(member, other), (other, member)].into_iter().filter_map(describe).collect()
     }
 
     /// The faults of all links of a member.

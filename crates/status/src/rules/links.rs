@@ -9,13 +9,13 @@ use crate::text::printable;
 pub(super) fn cut_off(facts: &Facts<'_>, member: &Member) -> Finding {
     let predicate =
         match facts.cluster.faults_towards(member.id()).contains(&LinkFault::OtherCluster) {
-            true => "has a server with another cluster ID at its peer URL",
+            true => "has a server with a different cluster ID at its peer URL",
             false => "is cut off from the leader",
         };
     let finding = Finding::for_member(Condition::MemberCutOff, member, predicate);
     let others = facts.cluster.members.iter().filter(|other| other.id() != member.id());
     let broken: Vec<_> = others.filter(|other| !facts.link(member, other).is_empty()).collect();
-    let peer = if let [only] = broken[..] { Some(only.name()) } else { None };
+    let peer = if let [single] = broken[..] { Some(single.name()) } else { None };
     explain(facts, member, Finding { peer, ..finding }, facts.links(member))
 }
 
@@ -25,8 +25,8 @@ pub(super) fn faults(facts: &Facts<'_>) -> Vec<Finding> {
     let mut members =
         facts.members(|it| matches!(it, State::Serving | State::Running | State::NoLeader));
     members.sort_by_cached_key(|it| {
-        let refuses = facts.cluster.faults_towards(it.id()).contains(&LinkFault::Refused);
-        (facts.links(it).len(), refuses, facts.cluster.leader() != Some(it.id()))
+        let is_refused = facts.cluster.faults_towards(it.id()).contains(&LinkFault::Refused);
+        (facts.links(it).len(), is_refused, facts.cluster.leader() != Some(it.id()))
     });
     let mut findings = Vec::new();
     while let Some(member) = members.pop() {
@@ -100,7 +100,7 @@ fn explain(
 
 fn network_advice(facts: &Facts<'_>, member: &Member, peer: Option<&str>) -> String {
     let urls = printable(&member.listed.peer_ur_ls.join(", "));
-    let place = if urls.is_empty() { "its peer URL" } else { &urls };
+    let peer_urls = if urls.is_empty() { "its peer URL" } else { &urls };
     let faults = facts.cluster.faults_towards(member.id());
     let is_explained_by = |setting| {
         let mut warnings = member.probe.positive("etched_setting_warning");
@@ -108,19 +108,19 @@ fn network_advice(facts: &Facts<'_>, member: &Member, peer: Option<&str>) -> Str
     };
     if is_explained_by("listen-peer-urls") {
         return format!(
-            "It listens for peers only on loopback. Unless a proxy should forward {place} there, add that address to its \
+            "It listens for peers only on loopback. Unless a proxy should forward {peer_urls} there, add that address to its \
              --listen-peer-urls (ETCD_LISTEN_PEER_URLS), and restart it."
         );
     }
     if is_explained_by("initial-advertise-peer-urls") {
         return format!(
-            "The other members dial {place}, but its --initial-advertise-peer-urls differ. If its address or scheme has \
+            "The other members dial {peer_urls}, but its --initial-advertise-peer-urls differ. If its address or scheme has \
              changed, update the stored URL with the command at the start of its log. Otherwise check the firewalls."
         );
     }
     let others = peer.unwrap_or("the other members");
     format!(
-        "Check that it listens at {place} (--listen-peer-urls). Then check the DNS names, firewalls, routes and peer \
+        "Check that it listens at {peer_urls} (--listen-peer-urls). Then check the DNS names, firewalls, routes and peer \
          certificates between it and {others}, in both directions. The log on its machine has the errors."
     )
 }

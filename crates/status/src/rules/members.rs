@@ -7,7 +7,7 @@ use super::{links, speed};
 use crate::cluster::{LinkFault, Member};
 use crate::probe::{Failure, HANG};
 use crate::report::{Condition, Finding};
-use crate::state::{State, gets_snapshot};
+use crate::state::{State, is_receiving_snapshot};
 use crate::text::{date, printable};
 
 /// How long a completed repair continues to be reported, in seconds.
@@ -26,7 +26,7 @@ fn unreachable_port(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let has_failed = probe.failure.is_some() || probe.age >= HANG;
     (probe.is_given && member.has_url(&probe.url) && has_failed).then(|| {
         Finding::for_member(Condition::ClientPortUnreachable, member, "cannot be reached at its client URL")
-            .evidence(probe.silence())
+            .evidence(probe.no_response_reason())
             .advise(
                 "If the member has just started, wait. Otherwise compare its --listen-client-urls with its \
                  --advertise-client-urls, and check the network from here to that URL.",
@@ -38,7 +38,7 @@ fn unreachable_port(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
 fn refused_token(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let refusal = member.probe.token_refusal.as_ref()?;
     Some(
-        Finding::for_member(Condition::TokenRefused, member, "refuses a token of this cluster")
+        Finding::for_member(Condition::TokenRefused, member, "rejects a token issued by another member")
             .evidence(refusal)
             .advise(
                 "Clients that log in at one member fail at the other. Compare --auth-token, its key files and the \
@@ -59,9 +59,9 @@ fn fault(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Finding
         State::CutOff => links::cut_off(facts, member),
         State::Down | State::Hangs | State::NotStarted if links::is_rejected(facts, member) => links::cut_off(facts, member),
         State::Down | State::Hangs | State::NotStarted => absent(facts, member, state),
-        State::Slow => speed::slow_member(member, format!("The other members receive its messages. {}", member.probe.silence())),
+        State::Slow => speed::slow_member(member, format!("The other members receive its messages. {}", member.probe.no_response_reason())),
         State::Silent => Finding::for_member(Condition::ClientPortSilent, member, "takes part in the cluster, but does not answer at its client URL")
-            .evidence(format!("The other members receive its messages. {}", member.probe.silence()))
+            .evidence(format!("The other members receive its messages. {}", member.probe.no_response_reason()))
             .advise(
                 "After it starts, a member does not answer clients until it has caught up, so wait, and do not stop \
                  any other member. If this persists, read the member's log, and check its open file limit and any \
@@ -75,11 +75,11 @@ fn fault(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Finding
             .evidence("The member has asked another member for a copy of the database or for a new member ID.")
             .advise("Leave the member running, and do not stop any other member. If this persists, its log shows what \
                 it is waiting for.", facts.wait_command()),
-        State::DiskHangs => finding(Condition::DiskHangs, "has a disk that hangs")
+        State::DiskHangs => finding(Condition::DiskHangs, "has a stalled disk")
             .evidence(format!("A WAL write has been pending for {:.0} s.", member.probe.write_pending_seconds()))
             .advise("Check the volume on the member's machine. The member resumes when the disk recovers; a restart does not help.", on_machine(member, DISK_LOAD)),
-        State::TlsFails => finding(Condition::ClientCertificate, "fails in the TLS handshake with this client")
-            .evidence(member.probe.silence())
+        State::TlsFails => finding(Condition::ClientCertificate, "fails the TLS handshake with this client")
+            .evidence(member.probe.no_response_reason())
             .advise(
                 "Another member accepts the same TLS settings. If this URL reaches the member from here, install the \
                  current certificate and CAs on its machine; with etchedutl cluster, run its install.sh again. The \
@@ -96,8 +96,9 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
         State::NotStarted => (
             Condition::MemberNotStarted,
             "is listed, but has never joined the cluster",
-            "Start it on its machine; a member that was added needs --initial-cluster-state existing. If it runs already, read \
-             its log, and compare its --initial-cluster and --initial-cluster-token with those of the others.",
+            "Start it on its machine; a member that was added needs --initial-cluster-state existing. If it is \
+             already running, read its log, and compare its --initial-cluster and --initial-cluster-token with those \
+             of the others.",
             // Suggest no systemctl command, because the peer URL may be mistyped and lead to a machine of another
             // cluster.
             None,
@@ -112,7 +113,7 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
         _ if !is_refused => (
             Condition::MemberDown,
             "cannot be reached from here, or by the other members",
-            "Check its machine, its addresses and the network, and start it if it does not run.",
+            "Check its machine, its addresses and the network, and start it if it is not running.",
             Some("start"),
         ),
         _ => (
@@ -126,7 +127,7 @@ fn absent(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Finding {
         State::NotStarted => {
             format!("Its peer URL is {}.", printable(&member.listed.peer_ur_ls.join(", ")))
         }
-        _ => member.probe.silence(),
+        _ => member.probe.no_response_reason(),
     };
     let removal = match facts.commits() {
         Some(true) => {
@@ -152,10 +153,10 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
     let reads = match &member.probe.reads.error {
         Some(error) => format!("A linearizable read fails: {error}."),
         None if member.probe.reads.fail() => {
-            "A linearizable read has waited for seconds.".to_owned()
+            "A linearizable read has been pending for several seconds.".to_owned()
         }
         None if member.probe.phase().0 == "impaired" => {
-            "Its metrics say that it does not serve.".to_owned()
+            "Its metrics report that it is not serving.".to_owned()
         }
         None => "Entries are pending, but the member is not applying them.".to_owned(),
     };
@@ -196,14 +197,16 @@ fn stalled(facts: &Facts<'_>, member: &Member) -> Finding {
 
 fn catching_up(facts: &Facts<'_>, member: &Member) -> Finding {
     let evidence = match facts.cluster.lag(member) {
-        _ if gets_snapshot(facts.cluster, member) => {
+        _ if is_receiving_snapshot(facts.cluster, member) => {
             "The leader is sending it a snapshot.".to_owned()
         }
         Some(lag) if lag > 0 => format!("It is {lag} entries behind."),
         _ if member.responds() => "Its metrics show that it is catching up.".to_owned(),
-        _ => format!("The other members are connected to it. {}", member.probe.silence()),
+        _ => {
+            format!("The other members are connected to it. {}", member.probe.no_response_reason())
+        }
     };
-    Finding::for_member(Condition::MemberCatchingUp, member, "takes part in the cluster, but does not serve yet")
+    Finding::for_member(Condition::MemberCatchingUp, member, "takes part in the cluster, but is not serving yet")
         .evidence(evidence)
         .advise("Wait, and do not stop any other member. If this persists, check the member's disk, and whether its \
             client URL is reachable from here.", facts.wait_command())
@@ -217,34 +220,35 @@ fn waiting(facts: &Facts<'_>, member: &Member, reason: &str) -> Finding {
     let finding = |id, predicate| Finding::for_member(id, member, predicate).evidence(&evidence);
     let (predicate, first) = match reason {
         "full_disk" => {
-            return finding(Condition::DiskFull, "waits for space on its disk").advise(
+            return finding(Condition::DiskFull, "is waiting for free disk space").advise(
                 "Free up space or enlarge the volume on the member's machine. The member then rejoins automatically.",
                 on_machine(member, "df -h"),
             );
         }
         "older_copy" => (
-            "waits for an operator: its data is an older copy",
+            "needs manual action: its data is an older copy",
             "Put the right data directory back, or finish the rollback on all members.",
         ),
         "other_history" => (
-            "waits for an operator: it has another history",
+            "needs manual action: its history differs from the cluster's",
             "Finish the restore on all members, or decide which side has the right data.",
         ),
         "outvoted" => (
-            "waits for an operator: a quorum has other data",
+            "needs manual action: a quorum has different data",
             "Decide which side has the right data.",
         ),
         "needs_peers" if facts.commits() != Some(true) => (
-            "has no usable data, and waits for the other members",
+            "has no usable data, and is waiting for the other members",
             "Start the members that are stopped.",
         ),
         "needs_peers" => (
-            "has no usable data, and waits to join or to be repaired",
+            "has no usable data, and is waiting to join or to be repaired",
             "Check that its data directory is mounted.",
         ),
-        _ => {
-            ("waits, and serves no clients", "This version of etchedutl does not know that reason.")
-        }
+        _ => (
+            "is waiting, and is not serving clients",
+            "This version of etchedutl does not recognise that reason.",
+        ),
     };
     let finding = finding(Condition::MemberWaiting, predicate);
     if facts.commits() != Some(true) || reason != "older_copy" {

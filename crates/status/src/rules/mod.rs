@@ -54,12 +54,12 @@ pub fn diagnose(cluster: &Cluster) -> Report {
         Some(true) if !unseen.iter().any(|it| it.is_essential) => Health::Healthy,
         _ => Health::Unknown,
     };
-    let spare =
+    let spare_voters =
         facts.voters(|state| state == State::Serving).len().saturating_sub(cluster.quorum());
     // Members with a broken link may have a quorum only through the member that would be lost.
     let is_known = facts.voters(State::is_unknown).is_empty()
-        && (spare == 0 || links::faults(&facts).is_empty());
-    let can_lose = facts.commits().filter(|_| is_known).map(|_| spare);
+        && (spare_voters == 0 || links::faults(&facts).is_empty());
+    let can_lose = facts.commits().filter(|_| is_known).map(|_| spare_voters);
     Report {
         health,
         summary: summary(takes_writes, can_lose),
@@ -129,8 +129,8 @@ fn summary(takes_writes: Option<bool>, can_lose: Option<usize>) -> String {
 }
 
 fn row(cluster: &Cluster, member: &Member, state: State<'_>) -> Row {
-    let nothing = Probe::default();
-    let probe = if member.responds() { &member.probe } else { &nothing };
+    let empty_probe = Probe::default();
+    let probe = if member.responds() { &member.probe } else { &empty_probe };
     let role = match cluster.leader() {
         _ if member.listed.is_learner => Some("learner"),
         Some(id) if id == member.id() => Some("leader"),

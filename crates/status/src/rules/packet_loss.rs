@@ -47,21 +47,21 @@ pub(super) fn findings(members: &[&Member], leader: Option<u64>) -> Vec<Finding>
     let followers: Vec<_> = members.iter().copied().filter(|it| link(it).sent > 0.0).collect();
     // If all links lose packets, attribute the loss to the leader, which is one end of every link.
     let all = Segments::between(leader, &followers);
-    let takes_part = |link: Segments| link.lost / link.sent > all.lost / all.sent / 4.0;
+    let has_share_of_loss = |link: Segments| link.lost / link.sent > all.lost / all.sent / 4.0;
     if followers.len() > 1
-        && followers.iter().all(|it| takes_part(link(it)))
+        && followers.iter().all(|it| has_share_of_loss(link(it)))
         && let Some(evidence) = all.evidence("its followers")
     {
         return vec![slow_link(leader, evidence)];
     }
-    let doubt = match followers.len() {
+    let caveat = match followers.len() {
         1 => {
             " No other link has packet statistics, so the fault can also be on the leader's machine."
         }
         _ => "",
     };
     let other_end = format!("the leader {}", leader.name());
-    let finding = |it| Some(slow_link(it, link(it).evidence(&other_end)? + doubt));
+    let finding = |it| Some(slow_link(it, link(it).evidence(&other_end)? + caveat));
     followers.into_iter().filter_map(finding).collect()
 }
 

@@ -28,7 +28,9 @@ pub(super) fn outages(facts: &Facts<'_>) -> Vec<Finding> {
 
 /// Describes why an endpoint is unusable. The metrics port reports the state of a member in standby.
 fn describe(probe: &Probe) -> String {
-    let Some(state) = probe.positive("etched_member_state").next() else { return probe.silence() };
+    let Some(state) = probe.positive("etched_member_state").next() else {
+        return probe.no_response_reason();
+    };
     let state = printable(&format!("{} {}", state.label("state"), state.label("reason")));
     format!("{} returned only metrics, which report the state \"{}\".", probe.url, state.trim())
 }
@@ -52,16 +54,16 @@ fn no_response(facts: &Facts<'_>) -> Finding {
 fn no_quorum(facts: &Facts<'_>) -> Finding {
     let voters = facts.cluster.voters();
     let quorum = facts.cluster.quorum();
-    let out = facts.voters(State::is_out);
-    let left = voters - out.len();
+    let out = facts.voters(State::is_unavailable);
+    let available = voters - out.len();
     let summary = format!(
-        "The quorum is lost: {left} of {voters} voting members can work, but a quorum requires {quorum}."
+        "The quorum is lost: {available} of {voters} voting members are operational, but a quorum requires {quorum}."
     );
     // From the minority side of a partition, the members of the majority appear unresponsive.
     let is_silent = |it: &&&Member| !it.responds() && it.probe.failure != Some(Failure::Refused);
     let partition = match out.iter().filter(is_silent).count() >= quorum {
         true => {
-            " If only the network fails, they may still have a quorum among themselves, so check from their side first."
+            " If this is a network partition, they may still have a quorum among themselves, so check from their side first."
         }
         false => "",
     };
@@ -69,7 +71,7 @@ fn no_quorum(facts: &Facts<'_>) -> Finding {
         "Bring back {} of {}, as described in their findings.{partition} No member can be removed or added until \
          then. If that is not possible, stop all members, beginning with those that have no data, and run etchedutl \
          recover on their data directories.",
-        quorum - left,
+        quorum - available,
         names(&out)
     );
     let states =
@@ -84,9 +86,10 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
     if !leaderless.is_empty() {
         let links: BTreeSet<_> =
             leaderless.iter().flat_map(|it| facts.links(it)).map(|(_, text)| text).collect();
-        let asked = format!("No leader is known to {}.", names(&leaderless));
-        let finding = Finding::new(Condition::NoLeader, "No member that answers has a leader.");
-        return Some(finding.evidence(sentences([asked].into_iter().chain(links))).advise(
+        let evidence = format!("No leader is known to {}.", names(&leaderless));
+        let finding =
+            Finding::new(Condition::NoLeader, "None of the responding members has a leader.");
+        return Some(finding.evidence(sentences([evidence].into_iter().chain(links))).advise(
             "An election takes a few seconds. If this persists, check that the members are running, and check their \
              disks and the network between their peer URLs. If a member is missing from the table, list all members \
              in --endpoints.",
@@ -101,7 +104,7 @@ fn no_progress(facts: &Facts<'_>) -> Option<Finding> {
         )
         .evidence(format!(
             "Writes or linearizable reads are stalled on {}.",
-            names(&facts.voters(|it| !it.is_out()))
+            names(&facts.voters(|it| !it.is_unavailable()))
         ))
         .advise(
             "Check the disks on the machines of all members, and then the network between them.",
@@ -122,22 +125,22 @@ fn shares_peer_url(facts: &Facts<'_>, probe: &Probe) -> bool {
 fn separate_clusters(facts: &Facts<'_>) -> Option<Finding> {
     let is_related = |it: &&Probe| !it.is_proxy() && (it.is_given || shares_peer_url(facts, it));
     let probes: Vec<&Probe> = facts.cluster.probes.iter().filter(is_related).collect();
-    let is_split = probes.iter().any(|one| {
-        probes.iter().any(|other| one.leader() != other.leader() && one.contradicts(other))
+    let is_split = probes.iter().any(|probe| {
+        probes.iter().any(|other| probe.leader() != other.leader() && probe.contradicts(other))
     });
     let lists: Vec<_> = probes
         .iter()
         .filter_map(|it| Some((&it.url, it.header()?.cluster_id, &it.list.as_ref()?.members)))
         .collect();
     let (_, first_id, first) = lists.first()?;
-    let differ = lists.iter().any(|(_, id, list)| {
+    let lists_differ = lists.iter().any(|(_, id, list)| {
         id != first_id || list.len() == 1 && first.len() == 1 && list != first
     });
     let evidence = lists.iter().map(|(url, id, list)| {
         let urls: Vec<_> = list.iter().flat_map(|member| member.client_ur_ls.clone()).collect();
         format!("{url} is in cluster {id:x}, which consists of {}.", printable(&urls.join(", ")))
     });
-    (differ || is_split).then(|| {
+    (lists_differ || is_split).then(|| {
         Finding::new(Condition::SeparateClusters, "The endpoints belong to separate clusters, with separate data. This report is about one of them.")
             .evidence(sentences(evidence))
             .advise(
@@ -157,14 +160,15 @@ fn different_lists(facts: &Facts<'_>) -> Option<Finding> {
             && member.status().is_some_and(|it| !it.version.starts_with("3.4."))
     };
     let current = || facts.cluster.members.iter().filter(is_current);
-    let differ = current().any(|one| current().any(|other| one.probe.contradicts(&other.probe)));
+    let lists_differ =
+        current().any(|candidate| current().any(|other| candidate.probe.contradicts(&other.probe)));
     let evidence = current().map(|member| {
         let listed = member.probe.list.iter().flat_map(|list| &list.members).take(MEMBERS_MAX);
         let ids: Vec<_> = listed.map(|it| format!("{:x}", it.id)).collect();
         format!("{} lists {}.", member.title(), ids.join(", "))
     });
-    differ.then(|| {
-        Finding::new(Condition::MemberListsDiffer, "The members have different lists of members, so they may count different quorums. This report uses one of the lists.")
+    lists_differ.then(|| {
+        Finding::new(Condition::MemberListsDiffer, "The members have different member lists, so they may disagree about the quorum. This report uses one of the lists.")
             .evidence(sentences(evidence))
             .advise(
                 "Before you follow any other finding, save a snapshot and decide which list is right. Replace each \
@@ -184,7 +188,7 @@ fn foreign_endpoint(facts: &Facts<'_>, probe: &Probe) -> Option<Finding> {
     facts.cluster.members.iter().all(|member| member.id() != id).then(|| {
         let summary = format!("The server at {} is not a member of this cluster.", probe.url);
         Finding::new(Condition::EndpointNotMember, summary)
-            .evidence(format!("Its id {id:x} is not in the list of members."))
+            .evidence(format!("Its ID {id:x} is not in the member list."))
             .advise(
                 "Correct the endpoints. If it should be a member, check whether it was removed, and compare its \
                  --initial-cluster and --initial-cluster-token with those of the others.",
@@ -222,7 +226,7 @@ pub(super) fn risks(facts: &Facts<'_>) -> Vec<Finding> {
                 learner,
                 "has caught up, but is still a learner",
             ).severity(severity)
-            .evidence("It has no vote, and refuses most calls.")
+            .evidence("It cannot vote, and rejects most requests.")
             .advise(
                 "Promote the learner if it is meant to vote. If authentication is enabled, send this command to the leader.",
                 facts.at_cluster(

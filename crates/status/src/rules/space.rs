@@ -30,7 +30,7 @@ pub(super) fn alarms(facts: &Facts<'_>) -> Vec<Finding> {
                 no_space(facts, finding, member.unwrap_or(witness), witness)
             }
             _ => Finding::new(Condition::AlarmCorrupt, format!("{head}: the cluster refuses writes, and reads can return wrong data."))
-                .evidence("The status of the members lists this alarm.")
+                .evidence("The members report this alarm in their status.")
                 .advise("Compare the members, remove the one that differs, and disarm the alarm. Then add that member again, without its data.", compare_command(facts, witness)),
         };
         Some(member.into_iter().fold(finding, Finding::at))
@@ -56,17 +56,17 @@ fn no_space(facts: &Facts<'_>, finding: Finding, member: &Member, witness: &Memb
     let probe = &witness.probe;
     // Suggest disarming only for etcd, because etched clears the alarm automatically. Also require that all alarms are
     // NOSPACE, because etcdctl disarms all alarms at once, including CORRUPT.
-    let disarms =
+    let should_disarm =
         !probe.is_etched() && facts.cluster.alarms().iter().all(|(_, name)| name == "NOSPACE");
     let is_below_quota = probe.quota_bytes().is_some() && share(probe) < QUOTA_SHARE_MAX;
     let (advice, command) = match is_below_quota {
-        true if disarms => (DISARM, facts.at_cluster(Some(witness), "etcdctl alarm disarm")),
+        true if should_disarm => (DISARM, facts.at_cluster(Some(witness), "etcdctl alarm disarm")),
         true => (BELOW, on_machine(member, "df -h")),
-        false => shrink(facts, witness, if disarms { "; etcdctl alarm disarm" } else { "" }),
+        false => shrink(facts, witness, if should_disarm { "; etcdctl alarm disarm" } else { "" }),
     };
     let rest = match command.contains("alarm disarm") {
         true => "",
-        false => " If the alarm stays although there is space, disarm it.",
+        false => " If the alarm remains after space is freed, disarm it.",
     };
     finding
         .evidence(format!("{} This is reported by {}.", usage(probe), probe.url))
@@ -83,7 +83,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
         findings.push(
             Finding::for_member(Condition::DiskLow, member, "has little free space")
                 .evidence(usage(&member.probe))
-                .advise("Free or enlarge the volume on its machine. A member with a full disk stops serving.", on_machine(member, "df -h")),
+                .advise("Free up space or enlarge the volume on its machine. A member with a full disk stops serving.", on_machine(member, "df -h")),
         );
     }
     findings.extend(cluster.responding().filter_map(|member| fragmented(facts, member)));
@@ -115,7 +115,7 @@ fn fragmented(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let in_use = u64::try_from(status.db_size_in_use).ok()?;
     (in_use > IN_USE_BYTES_MIN && in_use < file / 2).then(|| {
         Finding::for_member(Condition::DatabaseFragmented, member, "uses less than half of its database file")
-            .evidence(format!("The file has {}, of which {} are in use.", size(file), size(in_use)))
+            .evidence(format!("The file size is {}, of which {} are in use.", size(file), size(in_use)))
             .advise(
                 "Defragmentation frees the rest. etched does this automatically, unless AutoDefrag is off or the \
                  disk has no room for a copy.",
@@ -127,19 +127,21 @@ fn fragmented(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
 fn no_compaction(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let probe = &member.probe;
     let (revision, compacted) = revisions(probe)?;
-    let kept = revision - compacted;
+    let kept_revisions = revision - compacted;
     let keys = probe.value("etcd_debugging_mvcc_keys_total")?;
     let is_recent = |name| {
         probe.value(name).is_some_and(|time| facts.cluster.now as f64 - time < COMPACTED_RECENTLY)
     };
     // The metric for the time of the last compaction is reset by a restart.
-    let is_young = is_recent("process_start_time_seconds");
+    let started_recently = is_recent("process_start_time_seconds");
     let is_enabled = probe.value("etched_auto_compaction_enabled").map(|value| value == 1.0);
     let is_compacted = is_enabled == Some(true)
-        || compacted > 0.0 && (is_young || is_recent("etcd_debugging_mvcc_db_compaction_last"));
+        || compacted > 0.0
+            && (started_recently || is_recent("etcd_debugging_mvcc_db_compaction_last"));
     // etcd does not report its retention period, and first compacts only after that period has elapsed.
-    let may_be_retained = is_enabled.is_none() && is_young && share(probe) <= QUOTA_SHARE_MAX;
-    let is_large = kept >= HISTORY_REVISIONS_MAX || share(probe) >= HISTORY_SHARE_MAX;
+    let may_be_retained =
+        is_enabled.is_none() && started_recently && share(probe) <= QUOTA_SHARE_MAX;
+    let is_large = kept_revisions >= HISTORY_REVISIONS_MAX || share(probe) >= HISTORY_SHARE_MAX;
     let severity =
         if is_enabled.is_some() || share(probe) >= HISTORY_SHARE_MAX { Warning } else { Note };
     let advice = match is_enabled {
@@ -150,41 +152,47 @@ fn no_compaction(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
             "Check --auto-compaction-retention on all members. Set it, for example to 8h, or shorten it."
         }
     };
-    (!is_compacted && !may_be_retained && is_large && kept > 2.0 * (keys + 1.0)).then(|| {
-        Finding::new(
-            Condition::NoCompaction,
-            "The history has not been compacted in the last day, and grows with each write.",
-        )
-        .severity(severity)
-        .evidence(format!("Revisions kept: {kept}. Keys: {keys}. {}", usage(probe)))
-        .advise(
-            format!("{advice} The members then discard older revisions."),
-            facts.at_all_members(member, "etcdctl endpoint status -w table"),
-        )
-    })
+    (!is_compacted && !may_be_retained && is_large && kept_revisions > 2.0 * (keys + 1.0)).then(
+        || {
+            Finding::new(
+                Condition::NoCompaction,
+                "The history has not been compacted in the last day, and grows with each write.",
+            )
+            .severity(severity)
+            .evidence(format!("Revisions kept: {kept_revisions}. Keys: {keys}. {}", usage(probe)))
+            .advise(
+                format!("{advice} The members then discard older revisions."),
+                facts.at_all_members(member, "etcdctl endpoint status -w table"),
+            )
+        },
+    )
 }
 
 /// Returns the current revision and the compact revision.
 fn revisions(probe: &Probe) -> Option<(f64, f64)> {
-    let told = probe.status.as_ref().and(probe.header()).map(|header| header.revision as f64);
+    let reported = probe.status.as_ref().and(probe.header()).map(|header| header.revision as f64);
     let compacted = probe.value("etcd_debugging_mvcc_compact_revision").unwrap_or(0.0).max(0.0);
-    Some((told.or_else(|| probe.value("etcd_debugging_mvcc_current_revision"))?, compacted))
+    Some((reported.or_else(|| probe.value("etcd_debugging_mvcc_current_revision"))?, compacted))
 }
 
-/// Returns the advice and the command for reducing quota usage. `ending` is appended to the command if the member runs
+/// Returns the advice and the command for reducing quota usage. `suffix` is appended to the command if the member runs
 /// etcd.
-fn shrink(facts: &Facts<'_>, member: &Member, ending: &str) -> (&'static str, String) {
+fn shrink(facts: &Facts<'_>, member: &Member, suffix: &str) -> (&'static str, String) {
     const COMPACT: &str = "This command permanently discards all old revisions; if that is not enough, delete keys \
                            first. To keep the history, raise --quota-backend-bytes instead.";
     const DELETE: &str =
         "The history is compacted. Delete keys and compact again, or raise --quota-backend-bytes.";
-    const DEFRAGMENT: &str = "Defragment all members; each one pauses meanwhile. If that is not enough, delete keys and \
-                              compact first, or raise --quota-backend-bytes.";
+    const DEFRAGMENT: &str = "Defragment all members; each one pauses while it is defragmented. If that is not \
+                              enough, delete keys and compact first, or raise --quota-backend-bytes.";
     const RAISE: &str = "Another member has a larger quota, which leaves enough room. Give all members the same \
                          --quota-backend-bytes, and restart this one.";
     let probe = &member.probe;
     let has_room = |other: &Member| {
-        other.probe.quota_bytes().zip(probe.quota_bytes()).is_some_and(|(quota, own)| quota > own)
+        other
+            .probe
+            .quota_bytes()
+            .zip(probe.quota_bytes())
+            .is_some_and(|(quota, own_quota)| quota > own_quota)
             && share(&other.probe) < QUOTA_SHARE_MAX
     };
     if facts.cluster.responding().any(has_room) {
@@ -201,11 +209,11 @@ fn shrink(facts: &Facts<'_>, member: &Member, ending: &str) -> (&'static str, St
     match (compact, probe.is_etched()) {
         (Some(compact), true) => (COMPACT, facts.at_cluster(Some(member), &compact)),
         (Some(compact), false) => {
-            (COMPACT, facts.at_all_members(member, &format!("{compact} && etcdctl defrag{ending}")))
+            (COMPACT, facts.at_all_members(member, &format!("{compact} && etcdctl defrag{suffix}")))
         }
         (None, true) => (DELETE, facts.at_cluster(Some(member), "etchedutl console")),
         (None, false) => {
-            (DEFRAGMENT, facts.at_all_members(member, &format!("etcdctl defrag{ending}")))
+            (DEFRAGMENT, facts.at_all_members(member, &format!("etcdctl defrag{suffix}")))
         }
     }
 }
@@ -224,7 +232,7 @@ fn usage(probe: &Probe) -> String {
         .map(|free| format!(", and its disk has {} free", size(free)))
         .unwrap_or_default();
     format!(
-        "The database has {}{quota}{free}.",
+        "The database uses {}{quota}{free}.",
         probe.used_bytes().map_or("an unknown size".to_owned(), size)
     )
 }

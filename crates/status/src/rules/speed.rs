@@ -38,7 +38,7 @@ pub(super) fn findings(facts: &Facts<'_>) -> Vec<Finding> {
     let mut findings: Vec<_> = members.iter().filter_map(|it| slowness(it, &members)).collect();
     // A slow member or a flood of requests also delays reads on the other members.
     let is_explained = !findings.is_empty();
-    findings.extend(members.iter().filter_map(|member| flood(facts, member, is_explained)));
+    findings.extend(members.iter().filter_map(|member| heavy_load(facts, member, is_explained)));
     findings.extend(packet_loss::findings(&members, facts.cluster.leader()));
     if findings.iter().all(|finding| finding.severity == Note) {
         findings.extend(slow_links(facts));
@@ -56,10 +56,10 @@ pub(super) fn may_have_slow_disk(probe: &Probe) -> bool {
 /// Reports a member that is itself slow. etcd's `Status` call can block on the disk, so for etcd, slow fsyncs are
 /// checked first as the cause of any pauses.
 fn slowness(member: &Member, all: &[&Member]) -> Option<Finding> {
-    let pausing = || starved(member).or_else(|| late_ticks(member, all));
+    let pause_evidence = || starved(member).or_else(|| late_ticks(member, all));
     match member.probe.is_etched() {
-        true => pausing().or_else(|| slow_disk(member)),
-        false => slow_disk(member).or_else(pausing),
+        true => pause_evidence().or_else(|| slow_disk(member)),
+        false => slow_disk(member).or_else(pause_evidence),
     }
 }
 
@@ -76,13 +76,13 @@ fn slow_disk(member: &Member) -> Option<Finding> {
 fn pauses(probe: &Probe, calls: &Calls, margin: Duration) -> Option<String> {
     let pauses = calls.pauses(margin);
     // Require fewer pauses if no read completes. The pauses are then so long that only a few fit into one observation.
-    let needed = if probe.reads.succeed() { PAUSES_MIN } else { 2 };
-    (pauses.len() >= needed && fills(probe, pauses.iter().sum(), 2))
+    let min_pauses = if probe.reads.succeed() { PAUSES_MIN } else { 2 };
+    (pauses.len() >= min_pauses && covers_fraction(probe, pauses.iter().sum(), 2))
         .then(|| describe(probe, &pauses))
 }
 
 /// Whether `time`, minus the delay of this process, is at least `1 / parts` of the observation time.
-fn fills(probe: &Probe, time: Duration, parts: u32) -> bool {
+fn covers_fraction(probe: &Probe, time: Duration, parts: u32) -> bool {
     time >= probe.own_delay + (probe.age + probe.own_delay) / parts
 }
 
@@ -100,7 +100,7 @@ fn describe(probe: &Probe, pauses: &[Duration]) -> String {
 fn starved(member: &Member) -> Option<Finding> {
     let pauses = pauses(&member.probe, &member.probe.local, LOCAL_PAUSE)?;
     let disk = if member.probe.is_etched() { "" } else { " On etcd, a slow disk can cause this." };
-    Some(slow_member(member, format!("Requests that involve no other member {pauses}.{disk}")))
+    Some(slow_member(member, format!("Requests that it serves locally {pauses}.{disk}")))
 }
 
 /// Reports a member whose timers fire late. etched measures this delay itself, which reveals CPU starvation even if all
@@ -110,8 +110,8 @@ fn late_ticks(member: &Member, all: &[&Member]) -> Option<Finding> {
     let seconds = delay(member).filter(|seconds| *seconds > LATE_TICK_SECONDS)?;
     // Report the member only if another member is much less delayed. The metric covers about two seconds, and a burst
     // of load of that length delays all members.
-    let stands_out = all.iter().any(|other| delay(other).unwrap_or(0.0) < seconds / 4.0);
-    stands_out.then(|| slow_member(member, format!("Its timers fire {} late.", millis(seconds))))
+    let is_outlier = all.iter().any(|other| delay(other).unwrap_or(0.0) < seconds / 4.0);
+    is_outlier.then(|| slow_member(member, format!("Its timers fire {} late.", millis(seconds))))
 }
 
 pub(super) fn slow_member(member: &Member, evidence: String) -> Finding {
@@ -140,7 +140,7 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     let is_slow = |member: &Member| {
         let probe = &member.probe;
         count(member) >= PAUSES_MIN
-            && (fills(probe, excess(member), 8)
+            && (covers_fraction(probe, excess(member), 8)
                 || pauses(probe, &probe.reads, READ_PAUSE).is_some())
     };
     let Some(leader) = leader.first().filter(|_| followers.iter().all(|it| count(it) > 0)) else {
@@ -149,23 +149,23 @@ fn slow_links(facts: &Facts<'_>) -> Vec<Finding> {
     // The leader is one end of every link, so the pauses of all followers are added up when judging the leader.
     let is_leader_slow = followers.iter().any(|it| is_slow(it))
         || followers.iter().any(|it| count(it) > 1)
-            && fills(&leader.probe, followers.iter().map(|it| excess(it)).sum(), 8);
-    let worst = followers.iter().max_by_key(|it| count(it)).filter(|_| is_leader_slow);
-    worst.map(|follower| slow_link(leader, follower)).into_iter().collect()
+            && covers_fraction(&leader.probe, followers.iter().map(|it| excess(it)).sum(), 8);
+    let slowest = followers.iter().max_by_key(|it| count(it)).filter(|_| is_leader_slow);
+    slowest.map(|follower| slow_link(leader, follower)).into_iter().collect()
 }
 
 /// Returns the number and total duration of the pauses in the member's linearizable reads, after subtracting the pauses
 /// in its `Status` calls.
 fn link_pauses(member: &Member) -> (usize, Duration) {
     let [reads, local] = [&member.probe.reads, &member.probe.local].map(|it| it.pauses(READ_PAUSE));
-    let longer = reads.iter().sum::<Duration>().saturating_sub(local.iter().sum());
-    (reads.len().saturating_sub(local.len()), longer)
+    let extra_time = reads.iter().sum::<Duration>().saturating_sub(local.iter().sum());
+    (reads.len().saturating_sub(local.len()), extra_time)
 }
 
 /// Builds a slow link finding for `member` from the read pauses at `follower`. `member` is that follower or its leader.
 fn slow_link(member: &Member, follower: &Member) -> Finding {
     let pauses = describe(&follower.probe, &follower.probe.reads.pauses(READ_PAUSE));
-    let others = if member.id() == follower.id() { "" } else { " They pause at each follower." };
+    let others = if member.id() == follower.id() { "" } else { " Reads pause at every follower." };
     let name = follower.name();
     let evidence =
         format!("Linearizable reads at {name} {pauses}, but local calls did not.{others}");
@@ -174,7 +174,7 @@ fn slow_link(member: &Member, follower: &Member) -> Finding {
 
 /// Returns the busiest client's address, requests per second and bytes per second. etcd reports only totals for all
 /// clients.
-fn busiest(probe: &Probe) -> Option<(String, f64, f64)> {
+fn busiest_client(probe: &Probe) -> Option<(String, f64, f64)> {
     /// Maximum number of clients considered. A member tracks up to 200 client addresses.
     const CLIENTS_MAX: usize = 256;
     let seconds = Some(probe.span().as_secs_f64()).filter(|seconds| *seconds > 0.0)?;
@@ -204,15 +204,17 @@ fn load((_, requests, bytes): &(String, f64, f64)) -> f64 {
 
 /// Reports a client that floods the member with requests. `is_explained` means that a slow member already accounts for
 /// any delays.
-fn flood(facts: &Facts<'_>, member: &Member, is_explained: bool) -> Option<Finding> {
+fn heavy_load(facts: &Facts<'_>, member: &Member, is_explained: bool) -> Option<Finding> {
     let probe = &member.probe;
-    let (who, requests, bytes) = busiest(probe).filter(|client| load(client) >= 1.0)?;
-    let queued = probe.lasting("etcd_server_proposals_pending");
-    let harm =
+    let (client_label, requests, bytes) =
+        busiest_client(probe).filter(|client| load(client) >= 1.0)?;
+    let queued = probe.sustained_value("etcd_server_proposals_pending");
+    let impact =
         pauses(probe, &probe.reads, LOCAL_PAUSE).map(|pauses| format!(" Other reads {pauses}."));
-    let harm =
-        harm.or_else(|| (queued >= QUEUED_PROPOSALS).then(|| format!(" {queued} proposals wait.")));
-    let severity = if harm.is_some() && !is_explained { Warning } else { Note };
+    let impact = impact.or_else(|| {
+        (queued >= QUEUED_PROPOSALS).then(|| format!(" {queued} proposals are pending."))
+    });
+    let severity = if impact.is_some() && !is_explained { Warning } else { Note };
     let methods =
         probe.positive("grpc_server_started_total").take(100).map(|it| it.label("grpc_method"));
     let method = methods
@@ -221,8 +223,8 @@ fn flood(facts: &Facts<'_>, member: &Member, is_explained: bool) -> Option<Findi
     let evidence =
         format!("The load is {requests:.0} requests and {} per second.", size(bytes as u64));
     Some(
-        Finding::for_member(Condition::ClientFlood, member, &format!("has a heavy load from {who}")).severity(severity)
-            .evidence([Some(evidence), method, harm].into_iter().flatten().collect::<String>())
+        Finding::for_member(Condition::ClientFlood, member, &format!("has a heavy load from {client_label}")).severity(severity)
+            .evidence([Some(evidence), method, impact].into_iter().flatten().collect::<String>())
             .advise(
                 "If this load is not intended, stop or throttle the client. The console shows the most written keys, and the \
                  member's log has the address and the range of each slow request.",

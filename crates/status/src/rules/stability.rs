@@ -84,7 +84,7 @@ fn restarts(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     (count >= RESTARTS_MIN && !is_explained).then(|| {
         Finding::for_member(Condition::RestartsRepeated, member, &format!("has restarted {count} times within an hour"))
             .severity(if uptime < STABLE_SECONDS { Warning } else { Note })
-            .evidence(format!("{} has seen it rejoin that often. Its uptime is {}.", witness.name(), duration(uptime)))
+            .evidence(format!("{} has seen it rejoin that many times. Its uptime is {}.", witness.name(), duration(uptime)))
             .advise(
                 "Unless you restarted it yourself, read the end of each run's log, and look for a failed liveness probe \
                  or the OOM killer. The warning ends 4 minutes after the last restart.",
@@ -97,9 +97,10 @@ fn restarts(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
 /// Counts of lost connections are no substitute, because one graceful restart can add several.
 pub(super) fn unseen_crashes(facts: &Facts<'_>) -> Option<Unseen> {
     let cluster = facts.cluster;
-    let is_young = |it: &&Member| cluster.uptime(it).is_some_and(|uptime| uptime < STABLE_SECONDS);
+    let started_recently =
+        |it: &&Member| cluster.uptime(it).is_some_and(|uptime| uptime < STABLE_SECONDS);
     let members = cluster.responding().filter(|it| it.probe.value(CRASHES).is_none());
-    let members: Vec<_> = members.filter(is_young).collect();
+    let members: Vec<_> = members.filter(started_recently).collect();
     let text = format!(
         "Recent crashes of {}: the uptime is under 4 minutes, and this server does not report crashes.",
         names(&members)
@@ -117,7 +118,7 @@ fn leader_changes(facts: &Facts<'_>) -> Option<Finding> {
         // etcd counts since its start, so only a young member's changes are known to be recent.
         let since_start = member.probe.value(LEADERS_SEEN).filter(|_| uptime < RECENT_SECONDS);
         let recent = member.probe.value("etched_recent_leader_changes");
-        let changes = recent.or(since_start.map(|seen| seen - 1.0))? as usize;
+        let changes = recent.or(since_start.map(|observed| observed - 1.0))? as usize;
         // Each step of a rolling restart may move the leadership away and back. A member that does not count
         // crashes gets less allowance, because its restarts may have been crashes.
         let per_restart = if recent.is_some() { 2 } else { 1 };

@@ -28,10 +28,10 @@ pub(super) fn list(facts: &Facts<'_>) -> Vec<Unseen> {
     if cluster.members.len() == MEMBERS_MAX {
         essential.push(format!("Members beyond the first {MEMBERS_MAX}."));
     }
-    let optional = |matches: fn(&Probe) -> bool, what: &str, why: &str| {
+    let optional = |matches: fn(&Probe) -> bool, subject: &str, cause: &str| {
         let members: Vec<_> =
             cluster.responding().filter(|it| it.scrape().is_some() && matches(&it.probe)).collect();
-        let text = format!("{what} of {}: {why}.", names(&members));
+        let text = format!("{subject} of {}: {cause}.", names(&members));
         (!members.is_empty()).then_some(Unseen { text, is_essential: false })
     };
     let optional = [
@@ -87,11 +87,11 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
     let probe = &member.probe;
     if state == State::Unseen {
         let is_heard = facts.cluster.witnesses(member.id()).any(|it| it.probe.hears(member.id()));
-        let heard = if is_heard { " The other members receive its messages." } else { "" };
+        let heard_note = if is_heard { " The other members receive its messages." } else { "" };
         Some(format!(
-            "Whether {name} is serving. {}{heard} If the member is reachable from here at a different address, add \
+            "Whether {name} is serving. {}{heard_note} If the member is reachable from here at a different address, add \
              that address to --endpoints. Otherwise check its --listen-client-urls and --advertise-client-urls.",
-            probe.silence()
+            probe.no_response_reason()
         ))
     } else if !member.responds() {
         Some(format!("The database, disk and certificates of {name}: it does not answer."))
@@ -110,7 +110,7 @@ fn missing(facts: &Facts<'_>, member: &Member, state: State<'_>) -> Option<Strin
             probe.url
         ))
     } else {
-        let reason = probe.list_error.as_deref().unwrap_or("no linearizable read has shown it");
-        (state == State::Running).then(|| format!("Whether {name} serves: {reason}."))
+        let reason = probe.list_error.as_deref().unwrap_or("no linearizable read has completed");
+        (state == State::Running).then(|| format!("Whether {name} is serving: {reason}."))
     }
 }

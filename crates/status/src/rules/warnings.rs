@@ -40,12 +40,13 @@ fn clocks(facts: &Facts<'_>) -> Vec<Finding> {
     let differing = |from: ClockOffset| {
         all.iter().filter(move |(_, clock)| clock.distance(from) > DRIFT_SECONDS_MAX)
     };
-    let rank = |clock: ClockOffset| (differing(clock).count(), clock.middle().abs() as u64);
-    let Some(&(reference, usual)) = all.iter().min_by_key(|(_, clock)| rank(*clock)) else {
+    let rank = |clock: ClockOffset| (differing(clock).count(), clock.midpoint().abs() as u64);
+    let Some(&(reference, reference_clock)) = all.iter().min_by_key(|(_, clock)| rank(*clock))
+    else {
         return Vec::new();
     };
     let finding = |&(member, clock): &(&Member, ClockOffset)| {
-        let seconds = clock.middle() - usual.middle();
+        let seconds = clock.midpoint() - reference_clock.midpoint();
         let direction = if seconds > 0.0 { "ahead of" } else { "behind" };
         Finding::for_member(Condition::ClockDrift, member, "has a clock that differs from the others")
             .evidence(format!("Its clock is about {:.0} s {direction} the clock of {}.", seconds.abs(), reference.name()))
@@ -54,7 +55,7 @@ fn clocks(facts: &Facts<'_>) -> Vec<Finding> {
                 on_machine(member, "timedatectl"),
             )
     };
-    differing(usual).map(finding).collect()
+    differing(reference_clock).map(finding).collect()
 }
 
 /// Returns the minor release and the patch number of a member's version.
@@ -84,8 +85,8 @@ fn cluster_version(member: &Member) -> Option<(u32, u32)> {
 fn too_old(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let version = member.probe.version()?;
     let current = facts.members(|state| state == State::Serving);
-    let known = current.into_iter().filter_map(|it| Some((cluster_version(it)?, it)));
-    let ((major, minor), witness) = known.max_by_key(|(version, _)| *version)?;
+    let versions = current.into_iter().filter_map(|it| Some((cluster_version(it)?, it)));
+    let ((major, minor), witness) = versions.max_by_key(|(version, _)| *version)?;
     (minor_version(version)? < (major, minor)).then(|| {
         Finding::for_member(Condition::VersionTooOld, member, "is older than the cluster version")
             .evidence(format!("It runs {}, but {} reports the cluster version {major}.{minor}.", printable(version), witness.name()))
@@ -106,7 +107,7 @@ fn old_release(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
         Finding::for_member(
             Condition::VersionUnsafe,
             member,
-            &format!("runs etcd {minor}.{patch} beside etched"),
+            &format!("runs etcd {minor}.{patch} in a cluster with etched"),
         )
         .evidence(
             "That release may apply a transaction that etched refuses, and then their data differ.",
@@ -143,7 +144,7 @@ fn downgrade(facts: &Facts<'_>) -> Option<Finding> {
     let summary = format!("A downgrade to {} is in progress.", printable(&info.target_version));
     Some(
         Finding::new(Condition::DowngradeEnabled, summary)
-            .evidence(format!("The status of {} says so.", member.name()))
+            .evidence(format!("{} reports this in its status.", member.name()))
             .advise(
                 "It ends when all members run that version, or when you cancel it.",
                 facts.at_all_members(member, "etcdctl endpoint status -w table"),
@@ -174,7 +175,7 @@ fn open_files(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
 fn dropped_audit_lines(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let dropped = member.probe.growth("etched_audit_dropped_lines_total", ALL);
     (dropped > 0.0).then(|| {
-        Finding::for_member(Condition::AuditLinesDropped, member, "drops lines of its audit log")
+        Finding::for_member(Condition::AuditLinesDropped, member, "is dropping audit log entries")
             .evidence(format!("It has dropped {dropped} during this check."))
             .advise(
                 "Check the space and the speed of the audit log's volume.",
@@ -192,7 +193,7 @@ fn refused_requests(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
         Finding::for_member(
             Condition::RequestsRefused,
             member,
-            "refuses requests that exceed a limit",
+            "is rejecting requests that exceed a limit",
         )
         .evidence(format!(
             "During this check, {refused} ended with the code {REFUSED_FOR_A_LIMIT}."
@@ -206,11 +207,11 @@ fn refused_requests(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
 
 fn slow_watchers(facts: &Facts<'_>, member: &Member) -> Option<Finding> {
     let probe = &member.probe;
-    let count = probe.lasting("etcd_debugging_mvcc_slow_watcher_total");
+    let count = probe.sustained_value("etcd_debugging_mvcc_slow_watcher_total");
     let clients = probe.positive("etched_client_slow_watchers");
-    let most = clients.max_by(|a, b| a.value.total_cmp(&b.value));
-    let client =
-        most.map(|it| format!(" The client {} has most of them.", printable(it.label("client"))));
+    let top_client = clients.max_by(|a, b| a.value.total_cmp(&b.value));
+    let client = top_client
+        .map(|it| format!(" The client {} has most of them.", printable(it.label("client"))));
     (count > 0.0 && !probe.span().is_zero()).then(|| {
         Finding::for_member(Condition::WatchersBehind, member, "has watchers that are behind")
             .evidence(format!("Their number has stayed at {count} or more.{}", client.unwrap_or_default()))
