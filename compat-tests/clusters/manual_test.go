@@ -188,7 +188,7 @@ ask cluster/admin/ca.crt first-admin 2379/version
 cp -r cluster kept
 sh @{Change the CAs 3}
 etchedutl cluster renew --dir kept
-refuses 'older than a change of the CAs' sh kept/manage.sh install
+refuses 'predates the last CA rotation' sh kept/manage.sh install
 serves 3
 fails curl: ask cluster/admin/ca.crt first-admin 2379/version
 rm -r cluster/admin
@@ -245,7 +245,7 @@ needs n2 @{Restore a snapshot}
 head -c -1 backup.db >cut.db
 refuses 'not finished' sh cluster/manage.sh restore cut.db
 ssh n3 'echo ETCD_WAL_DIR=/mnt/absent >>/etc/etched.env'
-refuses 'no directory /mnt/absent.*-o etched' sh @{Restore a snapshot}
+refuses 'directory /mnt/absent.* does not exist.*-o etched' sh @{Restore a snapshot}
 ssh n3 sed -i /absent/d /etc/etched.env
 no_copies
 refuses 'has a quorum' sh @{Recover the remaining data 2}
@@ -275,7 +275,7 @@ for n in n2 n3; do ssh $n 'kill -9 $(cat pid); touch down'; done
 . @{All addresses have changed}
 (
 export PATIENCE=1s
-refuses 'no /var/lib/slip' sh cluster/manage.sh recover n1 /var/lib/slip
+refuses '/var/lib/slip does not exist' sh cluster/manage.sh recover n1 /var/lib/slip
 rm $MACHINES/n2/down
 refuses 'n2 could form a second cluster' sh @{Recover the remaining data}
 ssh n2 systemctl disable --now etched
@@ -306,7 +306,7 @@ etcdctl snapshot save backup.db
 ssh n2 sed -i /QUOTA_BACKEND/d /etc/etched.env
 sh @{Restart the members}
 sh @{Restore a snapshot} >said
-grep 'NOSPACE is still on' said
+grep 'NOSPACE alarm is still active' said
 etcdctl alarm disarm
 etcdctl put below quota
 `)
@@ -407,7 +407,7 @@ func TestAddingTLSNamesTheAddressOnWhichAServerDoesNotListen(t *testing.T) {
 etchedutl cluster init store-1=10.0.0.4
 ssh n4 systemctl start etched
 refuses 'does not answer at http://10.0.0.4:2379' env ETCHED_WAIT=0 PATIENCE=1s sh @{Add TLS to a running cluster}
-grep 'client URLs http://127.0.0.1:2379' said
+grep 'listen on http://127.0.0.1:2379' said
 grep ETCD_LISTEN_CLIENT_URLS said
 `)
 	})

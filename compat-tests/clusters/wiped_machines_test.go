@@ -69,7 +69,7 @@ printf '%s\n' 'a / ext4' 'b /mnt/fast ext4' 'c /var/lib/etch ext4' '#d /mnt/fast
 sh cluster/manage.sh start
 etcdctl put /app/greeting hello
 ssh n1 'systemctl stop etched; cp /var/lib/etched/member/snap/db .'
-refuses 'no /var/lib/slip' sh cluster/manage.sh recover n1 /var/lib/slip --apply
+refuses '/var/lib/slip does not exist' sh cluster/manage.sh recover n1 /var/lib/slip --apply
 is_existing
 wipe n1
 doubts 'n1: /mnt/fast/wal/.*wal exists'
@@ -102,7 +102,7 @@ for file in member/snap/db member/wal/0.wal moved/snap/db staged.db lost+found/1
   after "install -D /dev/null $file" "$file exists"
 done
 after 'ln -s /mnt/absent member' 'member exists'
-after "$wal" 'no directory /mnt/slow/wal'
+after "$wal" 'directory /mnt/slow/wal does not exist'
 after "$wal; mkdir -p /mnt/slow/wal; echo 'LABEL=a /mnt/slow/ ext4 nofail' >/etc/fstab" '/mnt/slow is not mounted'
 after 'mkdir -p /etc/systemd/system; echo Where=$PWD/member >/etc/systemd/system/a.mount' 'member is not mounted'
 after 'echo ETCD_CONFIG_FILE=/etc/etched.yaml >>/etc/etched.env' 'has a config file'

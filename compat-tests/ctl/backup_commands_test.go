@@ -87,11 +87,11 @@ func TestEachClientCommandEndsAtAMistakeInTlsOrLoginAndNamesTheFlag(t *testing.T
 			enableThreeUsers(from)
 			right := []string{secure, "--cacert", ca.File, "--cert", client.CertFile, "--key", client.KeyFile}
 			for words, flags := range map[string][]string{
-				"--cacert must have the CA":   {secure, "--cacert", harness.NewAuthority(t).File},
-				"in --cert and --key":         {secure, "--cacert", ca.File},
-				"the server uses TLS":         {secure},
-				"if the server has no TLS":    {from.Server.Client, "--cacert", ca.File},
-				"check --user and --password": append(right, "--user", "root:wrong"),
+				"--cacert must contain the server's CA": {secure, "--cacert", harness.NewAuthority(t).File},
+				"with --cert and --key":                 {secure, "--cacert", ca.File},
+				"the server uses TLS":                   {secure},
+				"if the server does not use TLS":        {from.Server.Client, "--cacert", ca.File},
+				"check --user and --password":           append(right, "--user", "root:wrong"),
 			} {
 				for _, command := range clientCommands(t) {
 					toolFailsWith(t, words, append(command, flags...)...)
@@ -130,21 +130,21 @@ func TestABackupCommandRefusesWhatItWouldMisread(t *testing.T) {
 	restore := []string{"restore", "--from", b.place}
 	run := []string{"run", "--endpoints", endpoint, "--to"}
 	for words, args := range map[string][]string{
-		"a URL is written as":        append(run, "s3:/bucket/etcd"),
-		"not expanded by a shell":    append(run, "~/etcd"),
-		"nothing may follow ?":       append(run, "s3://bucket/etcd?region=eu"),
-		"--recipient: the value is":  append(run, "b", "--recipient", ""),
-		"this is a secret key":       append(run, "b", "--recipient", secretAgeKey),
-		"must be at least 1s":        append(run, "b", "--piece-interval", "0s"),
-		"needs quotes":               append(restore, "--at", "2026-12-24", "10:42"),
-		"--at is empty":              append(restore, "--at", ""),
-		"belongs in --revision":      append(restore, "--at", "1042"),
-		"its zone must be":           append(restore, "--at", "10:42 CST"),
-		"for 2001-09-09T01:46:40Z":   append(restore, "--at", "1000000000"),
-		"--prefix is empty":          append(restore, "--prefix", ""),
-		"--prefix can have only one": append(restore, "--prefix", "/a", "--prefix=/b", "--endpoints", endpoint),
-		"is not UTF-8":               append(restore, "--prefix", "/a\xff", "--endpoints", endpoint),
-		`unknown command "statsu"`:   {"statsu"},
+		"a URL is written as":           append(run, "s3:/bucket/etcd"),
+		"not expanded by the shell":     append(run, "~/etcd"),
+		"a query (?) or fragment":       append(run, "s3://bucket/etcd?region=eu"),
+		"--recipient: the value is":     append(run, "b", "--recipient", ""),
+		"this is a secret key":          append(run, "b", "--recipient", secretAgeKey),
+		"must be at least 1s":           append(run, "b", "--piece-interval", "0s"),
+		"needs quotes":                  append(restore, "--at", "2026-12-24", "10:42"),
+		"--at is empty":                 append(restore, "--at", ""),
+		"use --revision for a revision": append(restore, "--at", "1042"),
+		"its zone must be":              append(restore, "--at", "10:42 CST"),
+		"for 2001-09-09T01:46:40Z":      append(restore, "--at", "1000000000"),
+		"--prefix is empty":             append(restore, "--prefix", ""),
+		"--prefix can have only one":    append(restore, "--prefix", "/a", "--prefix=/b", "--endpoints", endpoint),
+		"is not UTF-8":                  append(restore, "--prefix", "/a\xff", "--endpoints", endpoint),
+		`unknown command "statsu"`:      {"statsu"},
 	} {
 		command := b.command(args...)
 		command.Dir = work
@@ -357,7 +357,7 @@ func TestARecoveryPassesOverAMemberWithTheAlarmCorrupt(t *testing.T) {
 		said := recovered(t, members[0].DataDir, healthy.DataDir, "--apply", "--data-dir", data,
 			"--initial-cluster", "default="+harness.AdvertisedPeer, "--initial-advertise-peer-urls", harness.AdvertisedPeer)
 		require.Equal(t, healthy.DataDir, said.MostAdvanced)
-		require.Contains(t, strings.Join(said.Notes, "\n"), "has the alarm CORRUPT")
+		require.Contains(t, strings.Join(said.Notes, "\n"), "has a CORRUPT alarm")
 		caseOn(t, harness.Start(t, harness.Etched, "--data-dir", data)).Put("a", "2")
 	}
 }

@@ -106,7 +106,7 @@ func TestABackupMissesNoRevisionThoughLeadersDieAndConnectionsBreak(t *testing.T
 		for _, line := range lines {
 			line.cut()
 		}
-		running.says("the cluster answers again", round+1)
+		running.says("the cluster is responding again", round+1)
 	}
 	cancel()
 	writing.Wait()
@@ -179,7 +179,7 @@ func TestABackupOnAFullDiskSaysSoOnceAndContinuesWithoutAGap(t *testing.T) {
 	running.says("No space left on device", 1)
 	require.Contains(t, b.must(t, "verify"), "revision 1 can be restored")
 	resize("8m")
-	running.says("the backup can be stored again", 1)
+	running.says("the backup location is writable again", 1)
 	b.matches(t, from, 1)
 	stop(t, running)
 	require.Equal(t, 1, strings.Count(running.stderr.String(), "No space"), running.stderr.String())

@@ -77,7 +77,7 @@ func TestABackupTakesNothingFromAMemberThatLags(t *testing.T) {
 		through.lagSnapshot(from)
 		from.Put("during the lag", "1")
 		running := b.started(t, through.url)
-		require.Contains(t, running.stderr.String(), "a snapshot of revision 2, but the cluster has revision 3")
+		require.Contains(t, running.stderr.String(), "snapshot at revision 2, but the cluster is at revision 3")
 		require.Len(t, b.objects(t, "snapshots/*"), 1)
 		through.lagWatches()
 		b.matches(t, from, 1)
@@ -120,8 +120,8 @@ func TestABackupWhoseBaseHasLessThanItsNameSaysIsCompletedFromPiecesOrRefused(t 
 	b.refuses(t, "its snapshot ends at revision 3", "prune", "--keep-hourly", "0")
 	b.remove(t, "changes/*04.0-*06.0-*")
 	b.refuses(t, "its snapshot ends at revision 3", "status", always...)
-	b.refuses(t, "has only the revisions 1 to 3", "verify")
-	b.refuses(t, "has only the revisions 1 to 3", "restore", "--data-dir", filepath.Join(t.TempDir(), "data"))
+	b.refuses(t, "contains only revisions 1 to 3", "verify")
+	b.refuses(t, "contains only revisions 1 to 3", "restore", "--data-dir", filepath.Join(t.TempDir(), "data"))
 }
 
 // All cases wait for the same half minute.
@@ -144,10 +144,10 @@ func TestABackupNoticesLostObjectsWhileItRunsAndStoresANewBase(t *testing.T) {
 		lose(b)
 		said, err := b.command("status", "--from", b.place).CombinedOutput()
 		// Without its pieces, the backup is a whole one of an earlier time.
-		require.True(t, err != nil || strings.HasPrefix(string(said), "revision 1,") || strings.Contains(running.stderr.String(), "A new base follows"),
+		require.True(t, err != nil || strings.HasPrefix(string(said), "revision 1,") || strings.Contains(running.stderr.String(), "Taking a new base"),
 			"case %d: %s", number, said)
 		ends = append(ends, func() {
-			running.saysInTheEnd("A new base follows", 1)
+			running.saysInTheEnd("Taking a new base", 1)
 			running.saysInTheEnd("stored a base", 2)
 			require.GreaterOrEqual(t, backupMetric(t, metrics, "losses_total"), 1.0)
 			b.stores(t, last)
@@ -174,8 +174,8 @@ func TestABackupOfAClusterThatTheSameScriptMadeAnewBeginsANewTimeline(t *testing
 		through.switchTo(second)
 		first.Server.Kill()
 		again := encrypted.started(t, through.url, "--recipient", publicAgeKey)
-		require.Contains(t, again.stderr.String(), "a new timeline begins")
-		living.saysInTheEnd("a new timeline begins", 1)
+		require.Contains(t, again.stderr.String(), "starting a new timeline")
+		living.saysInTheEnd("starting a new timeline", 1)
 		last := plain.reaches(t, second)
 		encrypted.stores(t, last)
 		require.Contains(t, plain.must(t, "verify", "--endpoints", through.url), "the same hash")
@@ -183,7 +183,7 @@ func TestABackupOfAClusterThatTheSameScriptMadeAnewBeginsANewTimeline(t *testing
 		stop(t, again)
 		// The same cluster is recognised.
 		again = encrypted.started(t, through.url, "--recipient", publicAgeKey)
-		require.NotContains(t, again.stderr.String(), "a new timeline begins")
+		require.NotContains(t, again.stderr.String(), "starting a new timeline")
 		// The old data is never taken for the present one.
 		stop(t, living)
 		require.NoError(t, os.RemoveAll(plain.objects(t, "bases")[1]))
@@ -201,7 +201,7 @@ func TestABackupWhoseClockWasWrongHasTheRightTimesAgainAndWarnsOfTheOthers(t *te
 		running.saysInTheEnd("the clock was set forward by 7200 s", 1)
 		from.Put("a", "old")
 		harness.Within(t, patience, "a piece from the future", func() bool { return len(b.objects(t, "changes/*02.0-*03.0-*.zst")) > 0 })
-		b.refuses(t, "in the future: a clock is wrong", "status")
+		b.refuses(t, "in the future: its age is unknown", "status")
 		correct()
 		running.saysInTheEnd("the clock was set back by 7200 s", 1)
 		b.stores(t, from.Put("a", "new").Header.Revision)

@@ -117,7 +117,7 @@ func TestARestoredMomentHasTheRolesOfThatTimeUntilItIsPruned(t *testing.T) {
 		require.Empty(t, roles("now"))
 		b.must(t, "prune", "--keep-hourly", "0", "--keep-daily", "0")
 		require.Empty(t, roles("now"))
-		b.refuses(t, "the backup begins later", "restore", "--at", before, "--data-dir", filepath.Join(t.TempDir(), "data"))
+		b.refuses(t, "the requested time is before the start of the backup", "restore", "--at", before, "--data-dir", filepath.Join(t.TempDir(), "data"))
 	})
 }
 
@@ -292,7 +292,7 @@ revision 4, TIME: deleted
 		var difference struct{ Key, Old, New []byte }
 		require.NoError(t, json.Unmarshal([]byte(said), &difference), said)
 		require.Equal(t, "color red green", fmt.Sprintf("%s %s %s", difference.Key, difference.Old, difference.New))
-		b.refuses(t, `no change of key "missing"`, "history", "missing")
+		b.refuses(t, `no changes to key "missing"`, "history", "missing")
 		stop(t, running)
 	})
 }
@@ -316,11 +316,11 @@ func TestABackupThatCannotBeRestoredIsRefusedInOneLineAndLeavesNothing(t *testin
 		require.NoError(t, err)
 		require.Empty(t, left)
 	}
-	restore(b, "the backup begins later: at ", "--at", "2020-01-01T00:00:00Z")
-	restore(b, "the backup ends earlier: at ", "--at", "2200-01-01T00:00:00Z")
+	restore(b, "the requested time is before the start of the backup (", "--at", "2020-01-01T00:00:00Z")
+	restore(b, "the requested time is after the end of the backup (", "--at", "2200-01-01T00:00:00Z")
 	restore(b, "revision 5 cannot be restored", "--revision", "5")
 	for _, moment := range []string{"now", "1s ago", "2026-12-24 10:42"} {
-		restore(b, "several members needs --revision, or --at with a date and a zone", "--at", moment,
+		restore(b, "pass each the same --revision, or the same --at with a date and a time zone", "--at", moment,
 			"--initial-cluster", "default=http://localhost:2380,other=http://localhost:2381")
 	}
 	foreign := t.TempDir()

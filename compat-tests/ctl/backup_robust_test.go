@@ -130,7 +130,7 @@ func backUpRound(t *testing.T, robust string, kind harness.Kind, seed int64, cou
 		all = b.timelines(t)
 		require.Len(t, all, 1, "seed %d: %s", seed, running.stderr.String())
 		// Only a compaction may cause a gap, and the backup has to report it.
-		require.LessOrEqual(t, len(all[0].Gaps), strings.Count(running.stderr.String(), "A new base follows"), "seed %d", seed)
+		require.LessOrEqual(t, len(all[0].Gaps), strings.Count(running.stderr.String(), "Taking a new base"), "seed %d", seed)
 	}
 	restored := 0
 	for _, told := range hashes {
@@ -139,7 +139,7 @@ func backUpRound(t *testing.T, robust string, kind harness.Kind, seed int64, cou
 		}
 	}
 	t.Logf("%s\n  backup: %+v, %d connections lost, %d revisions restored", roundLine.FindString(round.stdout.String()), all,
-		strings.Count(running.stderr.String(), "the cluster answers again"), restored)
+		strings.Count(running.stderr.String(), "the cluster is responding again"), restored)
 	return restored
 }
 

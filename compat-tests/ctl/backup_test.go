@@ -171,7 +171,7 @@ func TestABackupMissesNoRevisionThoughItAndItsServerAreKilled(t *testing.T) {
 		advance(from, load)
 		from.Server.Kill()
 		end()
-		running.says("the cluster does not answer", 1)
+		running.says("the cluster is not responding", 1)
 		from.Server.Restart(t)
 		advance(from, 0) // The writers give up at the first error.
 		end = writers(from)

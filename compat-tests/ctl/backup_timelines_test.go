@@ -56,7 +56,7 @@ func TestABackupDoesNotContinueWithAnotherHistoryOfTheSameCluster(t *testing.T) 
 				}
 				running = b.run(t, other.Server.URL())
 				running.says("backing up cluster", 1)
-				require.Contains(t, running.stderr.String(), "a new timeline begins")
+				require.Contains(t, running.stderr.String(), "starting a new timeline")
 				b.matches(t, other, 2)
 				stop(t, running)
 				first := b.timelines(t)[0].Timeline
@@ -80,7 +80,7 @@ func TestABackupOfAClusterWithARaisedRevisionBeginsANewTimeline(t *testing.T) {
 	running = b.run(t, harness.Start(t, harness.Etcd, "--data-dir", data).URL())
 	running.says("stored a base", 1)
 	stop(t, running)
-	require.Contains(t, running.stderr.String(), "a new timeline begins")
+	require.Contains(t, running.stderr.String(), "starting a new timeline")
 	require.Contains(t, b.must(t, "diff", "2"), "0 keys differ between revisions 2 and 1002")
 }
 
@@ -95,7 +95,7 @@ func TestABackupOfAnotherClusterIsRestoredOnlyByItsName(t *testing.T) {
 	name := b.timelines(t)[0].Timeline
 	restore := []string{"--prefix", "a/", "--endpoints", other.Server.URL(), "--apply"}
 	b.refuses(t, "to restore its keys there anyway, add --timeline "+name, "restore", restore...)
-	b.refuses(t, "--name is for a directory", "restore", append(restore, "--name", "n1")...)
+	b.refuses(t, "--name applies only to a data directory", "restore", append(restore, "--name", "n1")...)
 	second := b.run(t, other.Server.URL())
 	second.says("this location contains the backup of another cluster", 1)
 	second.says("stored a base", 1)

@@ -228,7 +228,7 @@ func TestAConversionIsRefusedBesideAReleaseThatIsNotSafe(t *testing.T) {
 		expect("3.5.35", "during an alarm")
 		expect("3.5.0+held", "")
 		release.Store("")
-		checked(t, s.DataDir, "could not be asked", "during an alarm")
+		checked(t, s.DataDir, "could not be queried", "during an alarm")
 	})
 }
 

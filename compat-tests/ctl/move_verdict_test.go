@@ -34,7 +34,7 @@ func TestTheRehearsalAndTheCheckAdviseOnlyAStartThatWorks(t *testing.T) {
 		const reason = "member m1 runs etcd 3.5.16, which applies transactions without permission"
 		require.Contains(t, check(1, "--peer-auto-tls", patient), reason)
 		require.Regexp(t, "(?s)before 3.5.30.*then stop all members", rehearsed(t, 0, snapshot, s.DataDir, "--settings", unit))
-		checked(t, s.DataDir, "could not be asked", "before 3.5.30", "add --settings")
+		checked(t, s.DataDir, "could not be queried", "before 3.5.30", "add --settings")
 		s.Kind = harness.Etched
 		require.Contains(t, s.Refused(t, patient), reason)
 		unchanged(t, s.DataDir, before)
@@ -49,7 +49,7 @@ func TestTheRehearsalAndTheCheckAdviseOnlyAStartThatWorks(t *testing.T) {
 			require.Contains(t, rehearsed(t, 1, snapshot, s.DataDir, "--settings", unit), words)
 			require.Contains(t, s.Refused(t, flag), words)
 		}
-		require.Contains(t, check(0, "--peer-auto-tls", "--data-dir="+t.TempDir()), "WARNING: the settings name")
+		require.Contains(t, check(0, "--peer-auto-tls", "--data-dir="+t.TempDir()), "WARNING: the settings specify")
 		require.Contains(t, check(0, "--peer-auto-tls", "\nEnvironmentFile=-"+unit+".missing"), unit+".missing")
 		require.NotContains(t, check(0, "--peer-auto-tls"), "WARNING")
 		becomeEtched(t, members)

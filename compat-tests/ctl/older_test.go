@@ -238,7 +238,7 @@ func TestADirectoryWithABitTurnedIsTakenOrRefusedInOneLine(t *testing.T) {
 			code, line := command.ProcessState.ExitCode(), string(output)
 			fits := code == 0 && strings.Contains(line, "etched can convert this directory")
 			refused := code == 1 && strings.HasPrefix(line, "Error: cannot convert") && strings.Count(line, "\n") == 1
-			notEtcds := code == 1 && strings.HasSuffix(line, "is not a database file of etcd\n")
+			notEtcds := code == 1 && strings.HasSuffix(line, "is not an etcd database file\n")
 			if !fits && !refused && !notEtcds {
 				t.Fatalf("seed %d, byte %d of %s: %v\n%s", seed, at, files[0], err, output)
 			}

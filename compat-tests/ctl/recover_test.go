@@ -316,8 +316,8 @@ func TestADirectoryThatCannotBeRecoveredFromGetsOneClearLine(t *testing.T) {
 	other := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(other, "notes"), nil, 0o600))
 	for dir, reason := range map[string]string{
-		running:     "a server still uses it: stop that server first",
-		own.DataDir: "a server still uses it: stop that server first",
+		running:     "it is in use by a server: stop that server first",
+		own.DataDir: "it is in use by a server: stop that server first",
 		empty:       "it is empty",
 		other:       "it is not a data directory: it has no file member/snap/db",
 	} {

@@ -80,7 +80,7 @@ func TestARehearsalNamesWhatDiffersOrIsMissingOrWouldBeRefused(t *testing.T) {
 	for _, row := range [][4]string{
 		{"key", "private value", "private VALUE", `key "planted" at revision 3 differs`},
 		{"authUsers", "$04$", "$05$", `user "root" differs`},
-		{"lease", "\xd2\x09\x10\xd8", "\xd2\x09\x10\xd9", "lease 4d2 has another TTL"},
+		{"lease", "\xd2\x09\x10\xd8", "\xd2\x09\x10\xd9", "lease 4d2 has a different TTL"},
 	} {
 		data := copied(t, sound)
 		database, err := bolt.Open(data+store, 0o600, nil)

@@ -56,8 +56,9 @@ impl Backup {
         if names.is_empty() {
             let name = repository.name().to_owned();
             // Ignore `lost+found`, which some file systems create at the root of a volume.
-            let foreign = objects || directories.iter().any(|directory| directory != "lost+found");
-            return Err(if foreign { Error::Foreign(name) } else { Error::Empty(name) });
+            let has_other_files =
+                objects || directories.iter().any(|directory| directory != "lost+found");
+            return Err(if has_other_files { Error::Foreign(name) } else { Error::Empty(name) });
         }
         let mut timelines = Vec::new();
         let mut orphans = Vec::new();
@@ -100,11 +101,11 @@ impl Backup {
 
     /// Whether an object from the `earlier` listing has since been removed.
     pub(crate) fn has_shrunk(&self, earlier: &Self) -> bool {
-        earlier.timelines.iter().any(|then| {
+        earlier.timelines.iter().any(|previous| {
             self.timelines
                 .iter()
-                .find(|now| now.name == then.name)
-                .is_none_or(|now| now.has_shrunk(then))
+                .find(|now| now.name == previous.name)
+                .is_none_or(|now| now.has_shrunk(previous))
         })
     }
 
@@ -161,11 +162,13 @@ impl Backup {
     /// Returns the paths of the `Previous` notes that refer to timeline `name`. While such a note exists, the absence
     /// of the timeline is reported as a loss.
     pub fn notes_about(&self, name: TimelineName) -> Vec<String> {
-        let is_about =
+        let refers_to_timeline =
             |note: &&Note| matches!(note, Note::Previous { timeline, .. } if *timeline == name);
         let mut paths = Vec::new();
         for later in &self.timelines {
-            paths.extend(later.notes.iter().filter(is_about).map(|note| note.path(later.name)));
+            paths.extend(
+                later.notes.iter().filter(refers_to_timeline).map(|note| note.path(later.name)),
+            );
         }
         paths
     }
@@ -208,9 +211,9 @@ impl Backup {
         &self,
         predicate: impl Fn(&Timeline) -> bool,
     ) -> Result<Option<&Timeline>, Error> {
-        let fitting = self.timelines.iter().filter(|timeline| predicate(timeline));
+        let matching = self.timelines.iter().filter(|timeline| predicate(timeline));
         let mut found: Vec<_> =
-            fitting.filter_map(|timeline| Some((timeline.time_range()?, timeline))).collect();
+            matching.filter_map(|timeline| Some((timeline.time_range()?, timeline))).collect();
         found.sort_by_key(|((_, until), _)| *until);
         let Some(((since, _), newest)) = found.pop() else { return Ok(None) };
         // Within one cluster, the timeline with the higher serial number started later, regardless of timestamps.
@@ -285,16 +288,16 @@ impl Backup {
 
     async fn find(&self, time: Millis) -> Result<PointInTime, Error> {
         let timeline = self.timeline_at(time)?;
-        let covering =
+        let covering_pieces =
             timeline.moments().filter(|piece| piece.since <= time && time <= piece.until);
         // Prefer a piece to a base, because a base covers only one instant. All pieces written while a watch is
         // catching up have the same timestamp, and only the first of them reflects the cluster's state at that time.
         let order = PieceOrder::new(&timeline.pieces);
-        let doubt =
+        let clock_overlap =
             timeline.clock_overlaps().into_iter().find(|(from, to)| (*from..=*to).contains(&time));
         // Prefer the piece whose timestamps conflict with the fewest other pieces, because a clock is usually wrong
         // only for a short time.
-        let best = covering.max_by_key(|piece| {
+        let best = covering_pieces.max_by_key(|piece| {
             let contradictions = Reverse(order.contradictions(*piece));
             (piece.since < piece.until, contradictions, piece.since, Reverse(piece.start))
         });
@@ -304,19 +307,20 @@ impl Backup {
                 timeline: timeline.name,
                 revision,
                 pause: None,
-                clock_overlap: doubt,
+                clock_overlap,
             });
         }
         let before = timeline.moments().filter(|piece| piece.until < time);
         let before = before.max_by_key(|piece| (piece.until, Reverse(piece.start)));
         let after = timeline.moments().map(|piece| piece.since).filter(|since| *since > time).min();
-        let (before, after) = before.zip(after).expect("the timeline has earlier and later times");
+        let (before, after) =
+            before.zip(after).expect("the timeline has restore points before and after this time");
         let revision = self.revision_within(timeline.name, before, before.until).await?;
         Ok(PointInTime {
             timeline: timeline.name,
             revision,
             pause: Some((before.until, after)),
-            clock_overlap: doubt,
+            clock_overlap,
         })
     }
 

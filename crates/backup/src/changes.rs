@@ -136,13 +136,13 @@ impl ChangeReader {
             }
         }
         let mut part = content?;
-        let wanted = |change: &Change| {
+        let is_requested = |change: &Change| {
             let key = change.event.kv.as_ref().map_or(&b""[..], |kv| &kv.key);
             change.revision >= self.next
                 && change.revision.main <= self.last
                 && self.keys.contains(key)
         };
-        part.changes.retain(wanted);
+        part.changes.retain(is_requested);
         self.next = piece.end;
         Ok(Some(part))
     }
@@ -172,7 +172,7 @@ pub(crate) fn assign_revisions(piece: Piece, batches: Vec<Batch>) -> Result<Vec<
         for event in batch.events {
             let main = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             let revision = next_position(next, main)
-                .ok_or_else(|| format!("revision {main} does not follow"))?;
+                .ok_or_else(|| format!("revision {main} is out of sequence"))?;
             next = Revision { sub: revision.sub + 1, ..revision };
             changes.push(Change { revision, time: batch.time, event });
         }
@@ -200,14 +200,14 @@ mod tests {
     #[test]
     fn a_prefix_has_the_keys_that_begin_with_it_and_no_others() {
         let keys = KeyRange::with_prefix(b"/a\xff");
-        for (key, inside) in [
+        for (key, is_in_range) in [
             (&b"/a\xff"[..], true),
             (b"/a\xff\xff\xff", true),
             (b"/a\xfe", false),
             (b"/b", false),
             (b"/a", false),
         ] {
-            assert_eq!(keys.contains(key), inside, "{key:?}");
+            assert_eq!(keys.contains(key), is_in_range, "{key:?}");
         }
         assert!(KeyRange::with_prefix(b"").contains(b"\xff") && !KeyRange::all().contains(b""));
         assert!(KeyRange::with_prefix(b"\xff").contains(b"\xff\xff"));

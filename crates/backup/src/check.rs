@@ -171,24 +171,30 @@ impl Check<'_> {
             timeline.bases_for(revision).filter(|base| base.revision >= lowest).collect();
         let mut damages = Vec::new();
         for base in bases {
-            let held = match check_base(self.repository, timeline.name, base, self.depth).await {
-                Ok(held) if timeline.reaches(&Base { revision: held, ..base }, revision) => held,
-                Ok(held) => {
-                    damages.push(stale_base_error(timeline.name, base, held));
-                    continue;
-                }
-                Err(error) if error.is_damage() => {
-                    damages.push(error);
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
-            self.check_pieces_after(held).await?;
+            let snapshot_revision =
+                match check_base(self.repository, timeline.name, base, self.depth).await {
+                    Ok(snapshot_revision)
+                        if timeline
+                            .reaches(&Base { revision: snapshot_revision, ..base }, revision) =>
+                    {
+                        snapshot_revision
+                    }
+                    Ok(snapshot_revision) => {
+                        damages.push(stale_base_error(timeline.name, base, snapshot_revision));
+                        continue;
+                    }
+                    Err(error) if error.is_damage() => {
+                        damages.push(error);
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                };
+            self.check_pieces_after(snapshot_revision).await?;
             // Ignore the base's timestamp if it is in the future. It may come from a clock that was ahead, and no other
             // object would reveal that error.
-            let seen = timeline.last_seen(&PieceOrder::new(&timeline.pieces), end);
+            let last_seen = timeline.last_seen(&PieceOrder::new(&timeline.pieces), end);
             let base_time = Some(base.time).filter(|time| *time <= now());
-            let until = seen.max(base_time).unwrap_or(base.time);
+            let until = last_seen.max(base_time).unwrap_or(base.time);
             let damaged_bases = damages.iter().map(Error::to_string).collect();
             return Ok(Health {
                 timeline: timeline.name,
@@ -210,7 +216,7 @@ impl Check<'_> {
         let name = self.timeline.name;
         for piece in self.timeline.chain(Revision::start_of(revision + 1)) {
             let object = self.pieces.get(&format!("{name}/changes/{piece}"));
-            let object = object.expect("the timeline is made from these objects");
+            let object = object.expect("the timeline was built from this listing");
             if must_read(self.repository, object, self.depth) {
                 match self.repository.can_read(&object.name) {
                     true => drop(changes::read(self.repository, name, piece).await?),
@@ -227,9 +233,16 @@ fn must_read(repository: &Repository, object: &Object, depth: CheckDepth) -> boo
     repository.has_changed(object).unwrap_or(depth == CheckDepth::Contents)
 }
 
-/// Returns the error for a base whose snapshot ends at revision `held`, earlier than its name claims.
-pub(crate) fn stale_base_error(timeline: TimelineName, base: Base, held: i64) -> Error {
-    Error::damaged(&base_name(timeline, base), format!("its snapshot ends at revision {held}"))
+/// Returns the error for a base whose snapshot ends at revision `snapshot_revision`, earlier than its name claims.
+pub(crate) fn stale_base_error(
+    timeline: TimelineName,
+    base: Base,
+    snapshot_revision: i64,
+) -> Error {
+    Error::damaged(
+        &base_name(timeline, base),
+        format!("its snapshot ends at revision {snapshot_revision}"),
+    )
 }
 
 /// Checks a base and the parts of its snapshot, and returns the revision that the snapshot reaches.
@@ -240,11 +253,12 @@ pub(crate) async fn check_base(
     depth: CheckDepth,
 ) -> Result<i64, Error> {
     let content: BaseContent = repository.read(&base_name(timeline, base)).await?;
-    let listed = repository.objects(&parts_directory(timeline, base.id)).await?;
-    let listed: HashMap<&str, &Object> = listed.iter().map(|part| (&*part.name, part)).collect();
+    let listed_parts = repository.objects(&parts_directory(timeline, base.id)).await?;
+    let listed_parts: HashMap<&str, &Object> =
+        listed_parts.iter().map(|part| (&*part.name, part)).collect();
     let mut parts = Vec::new();
     for name in part_names(timeline, base, &content) {
-        match listed.get(&*name) {
+        match listed_parts.get(&*name) {
             Some(&part) => parts.push(part.clone()),
             None => {
                 let bytes = repository.get_raw(&name).await?.len() as u64;
@@ -254,11 +268,11 @@ pub(crate) async fn check_base(
     }
     let is_unchecked = !content.is_checked && depth == CheckDepth::Contents;
     parts.retain(|part| is_unchecked || must_read(repository, part, depth));
-    let mut held = base.revision;
+    let mut snapshot_revision = base.revision;
     if parts.first().is_some_and(|part| repository.can_read(&part.name)) {
-        let whole = fetch_snapshot(repository, timeline, base, io::sink()).await?;
+        let snapshot = fetch_snapshot(repository, timeline, base, io::sink()).await?;
         if is_unchecked {
-            held = whole.inspect(repository, base.revision).await?.revision;
+            snapshot_revision = snapshot.inspect(repository, base.revision).await?.revision;
         }
     } else {
         for part in &parts {
@@ -266,5 +280,5 @@ pub(crate) async fn check_base(
         }
     }
     parts.iter().for_each(|part| repository.mark_verified(part));
-    Ok(held)
+    Ok(snapshot_revision)
 }

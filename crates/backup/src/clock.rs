@@ -47,8 +47,8 @@ impl PieceOrder {
     /// `pieces` must be in ascending order.
     pub(crate) fn new(pieces: &[Piece]) -> Self {
         // Skip pieces written while a watch was catching up, since their timestamps do not advance.
-        let timed = pieces.iter().filter(|piece| piece.since < piece.until);
-        let mut pieces: Vec<_> = timed.map(|piece| (*piece, piece.until)).collect();
+        let timed_pieces = pieces.iter().filter(|piece| piece.since < piece.until);
+        let mut pieces: Vec<_> = timed_pieces.map(|piece| (*piece, piece.until)).collect();
         for at in (1..pieces.len()).rev() {
             pieces[at - 1].1 = pieces[at - 1].1.min(pieces[at].1);
         }
@@ -64,8 +64,8 @@ impl PieceOrder {
 
     /// Counts the pieces whose timestamps contradict this piece's.
     pub(crate) fn contradictions(&self, piece: Piece) -> usize {
-        let is_before = |one: Piece, two: Piece| {
-            follows(two, one) && two.until.saturating_add(STEP_MIN) < one.until
+        let is_before = |left: Piece, right: Piece| {
+            follows(right, left) && right.until.saturating_add(STEP_MIN) < left.until
         };
         self.pieces
             .iter()

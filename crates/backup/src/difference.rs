@@ -15,7 +15,7 @@ pub struct Difference {
 impl Difference {
     /// Returns the new value, or the old one if there is no new value.
     pub fn kv(&self) -> &KeyValue {
-        self.new.as_ref().or(self.old.as_ref()).expect("one of them exists")
+        self.new.as_ref().or(self.old.as_ref()).expect("a difference has an old or a new value")
     }
 }
 

@@ -47,12 +47,12 @@ pub(crate) fn make_directory(
 ) -> Result<(), RestoreError> {
     // The lock is held until the end, so an unfinished directory belongs to this restore or to one that was killed.
     let lock = lock_directory(&plan.data_dir)?;
-    let made = match server {
+    let result = match server {
         TargetServer::Etched => disk().restore(plan, contents, progress),
         TargetServer::Etcd(release) => make_for_etcd(release, plan, contents, progress),
     };
     drop(lock);
-    made
+    result
 }
 
 fn disk() -> RestoreDisk<'static, RealDisk> {
@@ -71,11 +71,11 @@ fn make_for_etcd(
     disk().begin(plan, &unfinished)?;
     let directory = &unfinished.member;
     let inner = Restore { data_dir: directory.join("etched"), ..plan.clone() };
-    let made = Paths::below(&inner.data_dir, None);
+    let restored_paths = Paths::below(&inner.data_dir, None);
     let published = disk()
         .restore(&inner, contents, progress)
-        .and_then(|()| convert_to_bbolt(&made, release))
-        .and_then(|()| publish(&made.member, &plan.data_dir));
+        .and_then(|()| convert_to_bbolt(&restored_paths, release))
+        .and_then(|()| publish(&restored_paths.member, &plan.data_dir));
     // Ignore cleanup errors: an earlier error takes precedence, and after a success a leftover is harmless.
     let _ = RealDisk.remove_dir(directory);
     published
@@ -97,8 +97,8 @@ fn convert_to_bbolt(paths: &Paths, release: Release) -> Result<(), RestoreError>
     let path = store.with_extension("etcd");
     let opened = Storage::open_read_only(store, Options::default());
     let (storage, _) = opened.map_err(ImportError::from)?;
-    let made = File::options().write(true).create_new(true).mode(0o600).open(&path);
-    let file = made.map_err(io("create", &path))?;
+    let created = File::options().write(true).create_new(true).mode(0o600).open(&path);
+    let file = created.map_err(io("create", &path))?;
     let written = snapshot::database_for(release, &storage.view(), &|| true, |_| {
         let mut out = &file;
         move |part: Vec<u8>| out.write_all(&part)
@@ -108,7 +108,7 @@ fn convert_to_bbolt(paths: &Paths, release: Release) -> Result<(), RestoreError>
         .map_err(io("write", &paths.member))?;
     drop(storage);
     RealDisk.rename(&path, store).map_err(io("rename", &path))?;
-    let directory = store.parent().expect("the store lies in a folder");
+    let directory = store.parent().expect("the database path has a parent directory");
     RealDisk.sync_dir(directory).map_err(io("sync", directory))
 }
 

@@ -30,10 +30,10 @@ type Identity = Arc<dyn age::Identity + Send + Sync>;
 /// The public and secret keys available to a command. The default value has no keys.
 #[derive(Clone, Default)]
 pub struct Encryption {
-    /// The public keys to encrypt for, including the public half of the writer's ephemeral key, `own`.
+    /// The public keys to encrypt for, including the public half of the writer's ephemeral key, `session_identity`.
     recipients: Vec<Recipient>,
     is_post_quantum: bool,
-    own: Option<Identity>,
+    session_identity: Option<Identity>,
     identities: Vec<Identity>,
 }
 
@@ -42,13 +42,13 @@ impl Encryption {
     ///
     /// # Errors
     /// Fails if a line is not a valid key, or if there are no keys.
-    #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
+    #[allow(deprecated, reason = "age-keygen generates X25519 keys by default")]
     pub fn for_recipients(text: &str) -> Result<Self, String> {
-        let mut classic = Vec::<Recipient>::new();
+        let mut x25519_keys = Vec::<Recipient>::new();
         let mut post_quantum = Vec::<Recipient>::new();
         for line in lines(text) {
             match (line.parse::<x25519::Recipient>(), line.parse::<pq::Recipient>()) {
-                (Ok(key), _) => classic.push(Arc::new(key)),
+                (Ok(key), _) => x25519_keys.push(Arc::new(key)),
                 (_, Ok(key)) => post_quantum.push(Arc::new(key)),
                 _ if line.to_uppercase().contains(SECRET_KEY_PREFIX) => {
                     return Err(
@@ -58,29 +58,42 @@ impl Encryption {
                 _ => {
                     let start: String = line.chars().take(24).collect();
                     return Err(format!(
-                        "{start:?} is not a public key of \"age-keygen\"; keys of SSH and of plugins do not work"
+                        "{start:?} is not a public key from \"age-keygen\"; SSH keys and plugin keys are not supported"
                     ));
                 }
             }
         }
         let is_post_quantum = !post_quantum.is_empty();
-        let (mut recipients, own, public): (_, Identity, Recipient) =
-            match (classic.is_empty(), is_post_quantum) {
-                (true, false) => return Err("there is no key".to_owned()),
+        let (mut recipients, session_identity, public): (_, Identity, Recipient) =
+            match (x25519_keys.is_empty(), is_post_quantum) {
+                (true, false) => return Err("no public key was found".to_owned()),
                 (false, true) => {
                     return Err("post-quantum keys cannot be mixed with others".to_owned());
                 }
                 (true, true) => {
-                    let own = pq::Identity::generate();
-                    (post_quantum, Arc::new(own.clone()), Arc::new(own.to_public()))
+                    let session_identity = pq::Identity::generate();
+                    (
+                        post_quantum,
+                        Arc::new(session_identity.clone()),
+                        Arc::new(session_identity.to_public()),
+                    )
                 }
                 (false, false) => {
-                    let own = x25519::Identity::generate();
-                    (classic, Arc::new(own.clone()), Arc::new(own.to_public()))
+                    let session_identity = x25519::Identity::generate();
+                    (
+                        x25519_keys,
+                        Arc::new(session_identity.clone()),
+                        Arc::new(session_identity.to_public()),
+                    )
                 }
             };
         recipients.push(public);
-        Ok(Self { recipients, is_post_quantum, own: Some(own), identities: Vec::new() })
+        Ok(Self {
+            recipients,
+            is_post_quantum,
+            session_identity: Some(session_identity),
+            identities: Vec::new(),
+        })
     }
 
     /// Adds a reader's secret keys from an `age-keygen` file.
@@ -88,13 +101,14 @@ impl Encryption {
     /// # Errors
     /// Fails if the file has another format. The error never quotes a line.
     pub fn add_identities(&mut self, text: &str) -> Result<(), &'static str> {
-        let wrong = "it is not a file of \"age-keygen\" with lines that begin with AGE-SECRET-KEY-";
+        let format_error =
+            "expected a key file from \"age-keygen\", with lines that begin with AGE-SECRET-KEY-";
         let read = |line: &str| match line.parse::<pq::Identity>() {
             Ok(key) => Ok(Arc::new(key) as Identity),
             Err(_) => line.parse::<x25519::Identity>().map(|key| Arc::new(key) as Identity),
         };
         let read = lines(text).map(read).collect::<Result<Vec<Identity>, _>>();
-        self.identities.extend(read.ok().filter(|read| !read.is_empty()).ok_or(wrong)?);
+        self.identities.extend(read.ok().filter(|read| !read.is_empty()).ok_or(format_error)?);
         Ok(())
     }
 
@@ -119,7 +133,11 @@ impl Encryption {
     }
 
     pub(crate) fn decrypt(&self, name: &str, encrypted: &[u8]) -> Result<Vec<u8>, Error> {
-        let keys = self.own.iter().chain(&self.identities).map(|key| &**key as &dyn age::Identity);
+        let keys = self
+            .session_identity
+            .iter()
+            .chain(&self.identities)
+            .map(|key| &**key as &dyn age::Identity);
         let mut reader =
             match Decryptor::new_buffered(encrypted).and_then(|file| file.decrypt(keys)) {
                 Ok(reader) => reader,
@@ -127,7 +145,7 @@ impl Encryption {
                     return Err(Error::WrongIdentity { name: name.to_owned() });
                 }
                 Err(DecryptError::NoMatchingKeys) => return Err(Error::NoIdentity),
-                Err(_) => return Err(Error::damaged(name, "it is not a file of age")),
+                Err(_) => return Err(Error::damaged(name, "it is not in the age format")),
             };
         let mut object = Vec::with_capacity(encrypted.len());
         reader
@@ -179,5 +197,5 @@ pub(crate) fn read_note(encrypted: &[u8]) -> Option<Vec<u8>> {
         encrypted.split(|byte| *byte == b'\n').take_while(|line| !line.starts_with(b"---"));
     let start = format!("-> {NOTE_STANZA_TAG} ");
     let digits = header.find_map(|line| line.strip_prefix(start.as_bytes()))?;
-    digits.chunks(2).map(|two| u8::from_str_radix(str::from_utf8(two).ok()?, 16).ok()).collect()
+    digits.chunks(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok()).collect()
 }

@@ -8,7 +8,7 @@ use crate::names::{Millis, TimelineName};
 /// An error from reading or writing a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{repository:?} is not a location for a backup: {reason}")]
+    #[error("{repository:?} is not a valid backup location: {reason}")]
     BadLocation { repository: String, reason: &'static str },
     #[error("cannot use {repository}: {reason}")]
     Settings { repository: String, reason: String },
@@ -21,11 +21,11 @@ pub enum Error {
     )]
     NoRecipient(String),
     #[error(
-        "the newest timeline {newest} has no base, so it cannot be restored; the data from before it needs --timeline {older}"
+        "the newest timeline {newest} has no base, so it cannot be restored; to restore earlier data, add --timeline {older}"
     )]
     NewestHasNoBase { newest: TimelineName, older: TimelineName },
     #[error(
-        "the newest timeline {newest} is missing from the backup; the data from before it needs --timeline {older}"
+        "the newest timeline {newest} is missing from the backup; to restore earlier data, add --timeline {older}"
     )]
     NewestIsMissing { newest: TimelineName, older: TimelineName },
     #[error("there is no backup in {0}")]
@@ -39,11 +39,11 @@ pub enum Error {
     #[error("{name} is damaged: {reason}")]
     Damaged { name: String, reason: String },
     #[error(
-        "revision {0} cannot be restored: the backup has no changes for it, or no base below it"
+        "revision {0} cannot be restored: the backup has no changes for it, or no base before it"
     )]
     NoRevision(i64),
     #[error(
-        "revisions {first} to {last} are missing, so later ones cannot be restored; the last one before them needs --revision {}",
+        "revisions {first} to {last} are missing, so later ones cannot be restored; to restore the last revision before the gap, add --revision {}",
         first - 1
     )]
     MissingRevisions { first: i64, last: i64 },
@@ -55,18 +55,18 @@ pub enum Error {
     NoTimeline(String),
     #[error("the backup has no base yet")]
     NoBase,
-    #[error("the backup begins later")]
+    #[error("the requested time is before the start of the backup")]
     BeforeBegin { begin: Millis },
-    #[error("the backup ends earlier")]
+    #[error("the requested time is after the end of the backup")]
     AfterEnd { end: Millis },
-    #[error("revision {got} follows, but revision {expected} was expected")]
-    Gap { expected: i64, got: i64 },
+    #[error("received revision {actual}, but expected revision {expected}")]
+    Gap { expected: i64, actual: i64 },
     #[error("the snapshot is incomplete or damaged")]
     Snapshot,
     #[error(
-        "the member has sent a snapshot of revision {held}, but the cluster has revision {wanted}"
+        "the member sent an outdated snapshot at revision {snapshot_revision}, but the cluster is at revision {cluster_revision}"
     )]
-    OldSnapshot { held: i64, wanted: i64 },
+    OldSnapshot { snapshot_revision: i64, cluster_revision: i64 },
     #[error(transparent)]
     Import(#[from] etched_datadir::import::ImportError),
     #[error("cannot read the snapshot of the backup: {0}")]

@@ -70,8 +70,8 @@ impl EncodedPiece {
 
     /// Appends an event to the last batch. Protobuf merges the repeated fields of concatenated messages.
     pub(crate) fn push(&mut self, event: Event) {
-        let batch = self.batches.last_mut().expect("a batch has begun");
-        Batch { time: 0, events: vec![event] }.encode(batch).expect("a vector grows");
+        let batch = self.batches.last_mut().expect("a batch is open");
+        Batch { time: 0, events: vec![event] }.encode(batch).expect("writing to a Vec cannot fail");
     }
 
     /// The memory that a reader needs for the decoded events.
@@ -208,7 +208,8 @@ pub struct State {
 /// Fails if `content` is larger than [`CONTENT_BYTES_MAX`].
 pub(crate) fn pack(content: &[u8]) -> Result<Vec<u8>, String> {
     let length = u32::try_from(content.len()).ok().filter(|_| content.len() <= CONTENT_BYTES_MAX);
-    let length = length.ok_or_else(|| format!("{} bytes are too many", content.len()))?;
+    let length =
+        length.ok_or_else(|| format!("its size of {} bytes exceeds the limit", content.len()))?;
     let frame =
         zstd::bulk::compress(content, COMPRESSION_LEVEL).map_err(|error| error.to_string())?;
     let crc = crc32c::crc32c_append(crc32c::crc32c(&length.to_le_bytes()), &frame);
@@ -230,16 +231,17 @@ fn check_header(object: &[u8]) -> Result<(usize, &[u8]), String> {
         let other = version[..8] == MAGIC[..8] && version[8..11] == MAGIC[8..11];
         return Err(match other {
             true => "it was written by a newer version of etchedutl".to_owned(),
-            false => "it is not an object of a backup".to_owned(),
+            false => "it is not a backup object".to_owned(),
         });
     }
     let (crc, length) = fields.split_at(4);
     if crc32c::crc32c_append(crc32c::crc32c(length), frame).to_le_bytes() != *crc {
         return Err("its checksum is wrong".to_owned());
     }
-    let length = u32::from_le_bytes(length.try_into().expect("four bytes")) as usize;
+    let length =
+        u32::from_le_bytes(length.try_into().expect("the slice is four bytes long")) as usize;
     if length > CONTENT_BYTES_MAX {
-        return Err(format!("{length} bytes are too many"));
+        return Err(format!("its recorded length of {length} bytes exceeds the limit"));
     }
     Ok((length, frame))
 }

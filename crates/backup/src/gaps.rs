@@ -45,15 +45,15 @@ impl Gap {
 /// [`Error::Storage`].
 pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Error> {
     let repository = backup.repository();
-    // `oldest` is the lowest revision that the timeline ever contained. `noted` is the revision of the first base whose
+    // `oldest` is the lowest revision that the timeline ever contained. `first_noted` is the revision of the first base whose
     // writer stores notes.
     let mut oldest = i64::MAX;
-    let mut noted = i64::MAX;
+    let mut first_noted = i64::MAX;
     for base in &timeline.bases {
         match repository.read::<BaseContent>(&base_name(timeline.name, *base)).await {
             Ok(content) if content.oldest > 0 => {
                 oldest = oldest.min(content.oldest);
-                noted = noted.min(base.revision);
+                first_noted = first_noted.min(base.revision);
             }
             Err(error) if !error.is_damage() => return Err(error),
             _ => {}
@@ -74,9 +74,9 @@ pub async fn gaps(backup: &Backup, timeline: &Timeline) -> Result<Vec<Gap>, Erro
     let spans = timeline.spans();
     let before = spans.first().map_or(0, |span| span.first - 1);
     let mut gaps = classify_gaps(&notes, oldest, before, GapKind::Lost);
-    for two in spans.windows(2) {
-        let kind = if two[0].last >= noted { GapKind::Lost } else { GapKind::Unknown };
-        gaps.extend(classify_gaps(&notes, two[0].last + 1, two[1].first - 1, kind));
+    for pair in spans.windows(2) {
+        let kind = if pair[0].last >= first_noted { GapKind::Lost } else { GapKind::Unknown };
+        gaps.extend(classify_gaps(&notes, pair[0].last + 1, pair[1].first - 1, kind));
     }
     if let Some((first, last)) = timeline.missing() {
         gaps.extend(classify_gaps(&notes, first, last, GapKind::Lost));
@@ -115,13 +115,13 @@ fn holes(pieces: &[Piece], first: i64, last: i64) -> Vec<(i64, i64)> {
 }
 
 /// Splits the missing revisions `first..=last` into gaps according to the cause that the notes record.
-fn classify_gaps(notes: &[Note], mut first: i64, last: i64, otherwise: GapKind) -> Vec<Gap> {
+fn classify_gaps(notes: &[Note], mut first: i64, last: i64, default_kind: GapKind) -> Vec<Gap> {
     let mut gaps: Vec<Gap> = Vec::new();
     while first <= last {
         let ranges = notes.iter().filter_map(|note| note.revisions());
-        let borders = ranges.flat_map(|(from, to)| [from - 1, to]);
-        let end = borders.filter(|border| *border >= first).fold(last, i64::min);
-        let kind = reason(notes, first).unwrap_or(otherwise);
+        let boundaries = ranges.flat_map(|(from, to)| [from - 1, to]);
+        let end = boundaries.filter(|boundary| *boundary >= first).fold(last, i64::min);
+        let kind = reason(notes, first).unwrap_or(default_kind);
         match gaps.last_mut().filter(|gap| gap.kind == kind) {
             Some(gap) => gap.last = end,
             None => gaps.push(Gap { first, last: end, kind }),
@@ -133,20 +133,20 @@ fn classify_gaps(notes: &[Note], mut first: i64, last: i64, otherwise: GapKind) 
 
 /// Returns the cause that the notes record for a missing revision, if any.
 fn reason(notes: &[Note], revision: i64) -> Option<GapKind> {
-    let is_about = |note: &&Note| {
+    let is_relevant = |note: &&Note| {
         note.revisions().is_some_and(|(first, last)| (first..=last).contains(&revision))
     };
-    let about = || notes.iter().filter(is_about);
-    if about().any(|note| note.base().is_some()) {
+    let relevant_notes = || notes.iter().filter(is_relevant);
+    if relevant_notes().any(|note| note.base().is_some()) {
         Some(GapKind::Lost)
-    } else if about().any(|note| matches!(note, Note::Pruned(_))) {
+    } else if relevant_notes().any(|note| matches!(note, Note::Pruned(_))) {
         Some(GapKind::Pruned)
-    } else if about().any(|note| note.is_stored()) {
+    } else if relevant_notes().any(|note| note.is_stored()) {
         // The next writer also records lost revisions as skipped if the cluster has compacted them. They still count as
         // lost.
         Some(GapKind::Lost)
     } else {
-        about().next().map(|_| GapKind::Skipped)
+        relevant_notes().next().map(|_| GapKind::Skipped)
     }
 }
 
@@ -163,7 +163,7 @@ pub async fn uncertain_auth_ranges(
     timeline: &Timeline,
 ) -> Result<Vec<(Millis, Millis)>, Error> {
     let repository = backup.repository();
-    let known = |time, read: Result<Option<Auth>, Error>| match read {
+    let timed_auth = |time, read: Result<Option<Auth>, Error>| match read {
         Err(error) if error.is_damage() => Ok(None),
         read => read.map(|auth| auth.map(|auth| (time, auth))),
     };
@@ -171,22 +171,22 @@ pub async fn uncertain_auth_ranges(
     let mut states = Vec::new();
     for base in &timeline.bases {
         let read = repository.read::<BaseContent>(&base_name(timeline.name, *base)).await;
-        bases.extend(known(base.time, read.map(|content| content.auth))?);
+        bases.extend(timed_auth(base.time, read.map(|content| content.auth))?);
     }
     for state in &timeline.states {
         let read = repository.read::<State>(&format!("{}/states/{state}", timeline.name)).await;
-        states.extend(known(state.time, read.map(|state| state.auth))?);
+        states.extend(timed_auth(state.time, read.map(|state| state.auth))?);
     }
     let Some((_, end)) = timeline.time_range() else { return Ok(Vec::new()) };
-    let lacks = |all: &[(Millis, Auth)], auth| all.iter().all(|(_, other)| *other != auth);
+    let is_absent = |all: &[(Millis, Auth)], auth| all.iter().all(|(_, other)| *other != auth);
     let mut ranges = Vec::new();
-    for two in bases.windows(2) {
-        if two[0].1 != two[1].1 && lacks(&states, two[1].1) {
-            ranges.push((two[0].0, two[1].0));
+    for pair in bases.windows(2) {
+        if pair[0].1 != pair[1].1 && is_absent(&states, pair[1].1) {
+            ranges.push((pair[0].0, pair[1].0));
         }
     }
     for (at, &(time, auth)) in states.iter().enumerate() {
-        if lacks(&bases, auth) {
+        if is_absent(&bases, auth) {
             ranges.push((time, states.get(at + 1).map_or(end, |next| next.0).max(time)));
         }
     }

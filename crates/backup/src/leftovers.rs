@@ -10,7 +10,7 @@ use crate::check::{CheckDepth, check_base};
 use crate::error::Error;
 use crate::listing::Object;
 use crate::names::{Millis, TimelineName, checksum_from_name};
-use crate::snapshot::{is_whole_snapshot, snapshot_id};
+use crate::snapshot::{is_complete_snapshot, snapshot_id};
 use crate::timeline::Timeline;
 
 /// The time for which a writer may still complete a base after storing the last part of its snapshot.
@@ -46,7 +46,7 @@ pub(crate) async fn leftovers(
         let stored = parts.iter().map(|part| part.stored).max().unwrap_or(now);
         if stored < now - UNFINISHED_GRACE_PERIOD
             && (is_superseded(backup, timeline.name, stored, horizon).await?
-                || !may_be_whole(backup, timeline.name, id, &parts).await?)
+                || !may_be_complete(backup, timeline.name, id, &parts).await?)
         {
             names.extend(parts.iter().map(|part| part.name.clone()));
         }
@@ -78,7 +78,7 @@ async fn is_superseded(
     Ok(false)
 }
 
-async fn may_be_whole(
+async fn may_be_complete(
     backup: &Backup,
     timeline: TimelineName,
     id: u32,
@@ -87,11 +87,11 @@ async fn may_be_whole(
     let repository = backup.repository();
     // Assume that encrypted parts are complete, because `prune` has no secret key. Also skip parts that were already
     // verified, so that a running backup does not download the same parts every hour.
-    let may_be_whole = parts.iter().any(|part| checksum_from_name(&part.name).is_some())
+    let may_be_complete = parts.iter().any(|part| checksum_from_name(&part.name).is_some())
         || parts.iter().all(|part| repository.has_changed(part) == Some(false))
-        || is_whole_snapshot(repository, timeline, id).await?;
-    if may_be_whole {
+        || is_complete_snapshot(repository, timeline, id).await?;
+    if may_be_complete {
         parts.iter().for_each(|part| repository.mark_verified(part));
     }
-    Ok(may_be_whole)
+    Ok(may_be_complete)
 }

@@ -28,7 +28,7 @@ impl Location {
     /// Describes why `text` is not a valid location.
     pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         if text.trim() != text || text.contains(char::is_control) {
-            return Err("it has a space at one end, or a control character");
+            return Err("it begins or ends with a space, or contains a control character");
         }
         if text.contains("://") { Self::parse_url(text) } else { Self::parse_directory(text) }
     }
@@ -51,12 +51,12 @@ impl Location {
             return Err("it looks like a flag; for a directory of this name, prefix it with ./");
         }
         if text.contains("${") || text.contains("$(") || text.contains("{{") {
-            return Err("a variable in it was not replaced");
+            return Err("it contains an unexpanded variable");
         }
         if first.starts_with(['~', '$', '"', '\'']) {
             return Err(
-                "its beginning was not expanded by a shell: specify the full path; for a directory of this name, \
-                 prefix it with ./",
+                "its first component was not expanded by the shell: specify the full path; for a directory of this \
+                 name, prefix it with ./",
             );
         }
         Ok(Self::Directory(text.into()))
@@ -65,7 +65,9 @@ impl Location {
     fn parse_url(text: &str) -> Result<Self, &'static str> {
         let url = Url::parse(text).map_err(|_| LOCATION_HINT)?;
         if url.query().is_some() || url.fragment().is_some() {
-            return Err("nothing may follow ? or #: settings come from the environment");
+            return Err(
+                "a query (?) or fragment (#) is not supported: use environment variables for settings",
+            );
         }
         let (scheme, prefix) = ObjectStoreScheme::parse(&url).map_err(|_| LOCATION_HINT)?;
         // In Azure URLs, the user name position holds the container name.
@@ -81,10 +83,10 @@ impl Location {
             // An in-memory store would be lost on exit.
             ObjectStoreScheme::Memory => Err(LOCATION_HINT),
             _ if has_user || url.password().is_some() => {
-                Err("credentials come from the environment")
+                Err("it must not contain credentials: set them in environment variables")
             }
             _ if url.port().is_some() => Err(
-                "the bucket follows ://, and the address of the object store belongs in AWS_ENDPOINT",
+                "expected a bucket name after ://; set the address of the object store in AWS_ENDPOINT",
             ),
             _ if !url.host_str().unwrap_or_default().chars().all(is_plain) => {
                 Err("the bucket name is not valid")
@@ -129,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_text_of_which_a_part_would_be_ignored_or_misread_is_refused() {
-        for wrong in [
+        for invalid in [
             "s3:/bucket",
             "s3:bucket",
             "s3//bucket",
@@ -162,7 +164,7 @@ mod tests {
             "ftp://a/b",
             "://",
         ] {
-            assert!(Location::parse(wrong).is_err(), "{wrong}");
+            assert!(Location::parse(invalid).is_err(), "{invalid}");
         }
         assert_eq!(redact("s3://key:se/cret@bucket/p?sig=1"), "s3://...@bucket/p?...");
     }

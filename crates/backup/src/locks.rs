@@ -19,14 +19,16 @@ pub fn lock_name(key: &Bytes, lease: i64) -> Option<Bytes> {
 
 /// Whether a key's name contains one of `LOCK_WORDS`.
 pub fn has_lock_word(key: &[u8]) -> bool {
-    let is_of_lock = |word: &[u8]| LOCK_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known));
+    let is_lock_word =
+        |word: &[u8]| LOCK_WORDS.iter().any(|lock_word| word.eq_ignore_ascii_case(lock_word));
     // Only the last word of a compound counts: `jobLock` is a lock, but `leaderBoard` is not.
-    let is_same_word = |one: &u8, next: &u8| one.is_ascii_uppercase() || next.is_ascii_lowercase();
+    let is_same_word =
+        |previous: &u8, next: &u8| previous.is_ascii_uppercase() || next.is_ascii_lowercase();
     let mut words = key
         .split(|byte| !byte.is_ascii_alphabetic())
-        .filter_map(|letters| letters.chunk_by(is_same_word).next_back());
+        .filter_map(|segment| segment.chunk_by(is_same_word).next_back());
     // Kubernetes events have leases and can be named after any object.
-    !key.starts_with(b"/registry/") && words.any(is_of_lock)
+    !key.starts_with(b"/registry/") && words.any(is_lock_word)
 }
 
 /// Whether a key has a lease and is named like a single-key lock or a lock queue entry.

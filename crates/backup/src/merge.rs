@@ -94,8 +94,8 @@ impl Group {
         let mut ttls = BTreeMap::new();
         for Lease { id, ttl, .. } in self.content.leases {
             // A lease may have expired by the time of a later piece. Keep its earlier TTL.
-            let known: &mut i64 = ttls.entry(id).or_default();
-            *known = ttl.max(*known);
+            let max_ttl: &mut i64 = ttls.entry(id).or_default();
+            *max_ttl = ttl.max(*max_ttl);
         }
         let lease = |(id, ttl)| Lease { id, ttl, remaining_ttl: 0 };
         self.content.leases = ttls.into_iter().map(lease).collect();

@@ -224,10 +224,10 @@ mod tests {
         assert_eq!(timeline.to_string().parse(), Ok(timeline));
         let state = StateName { revision: 9, time: 5, checksum: Some(7) };
         assert_eq!(state.to_string().parse(), Ok(state));
-        for wrong in ["", "-", "a-b-c-d.zst", "7.0-8.0-1-2.zst", "lost+found"] {
-            assert_eq!(wrong.parse::<Piece>(), Err(()), "{wrong}");
-            assert_eq!(wrong.parse::<Base>(), Err(()), "{wrong}");
-            assert_eq!(wrong.parse::<TimelineName>(), Err(()), "{wrong}");
+        for invalid in ["", "-", "a-b-c-d.zst", "7.0-8.0-1-2.zst", "lost+found"] {
+            assert_eq!(invalid.parse::<Piece>(), Err(()), "{invalid}");
+            assert_eq!(invalid.parse::<Base>(), Err(()), "{invalid}");
+            assert_eq!(invalid.parse::<TimelineName>(), Err(()), "{invalid}");
         }
         assert_eq!(Base { revision: i64::MAX, ..base }.to_string().parse::<Base>(), Err(()));
         let backwards = Piece { start: end, end: start, since: 1, until: 2, checksum: None };

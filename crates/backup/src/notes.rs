@@ -90,8 +90,8 @@ impl Note {
             self.store(repository, timeline).await?;
         }
         for old in listed.iter().filter(|old| old.is_stored() && **old != self) {
-            let both = self.revisions().zip(old.revisions());
-            if both.is_some_and(|(new, old)| new.0 <= old.0 && old.1 <= new.1) {
+            let ranges = self.revisions().zip(old.revisions());
+            if ranges.is_some_and(|(new, old)| new.0 <= old.0 && old.1 <= new.1) {
                 repository.delete(&old.path(timeline)).await?;
             }
         }

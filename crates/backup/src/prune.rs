@@ -69,9 +69,9 @@ impl ExpiredObjects {
     /// Returns the highest revision that may depend on the expired objects. This includes the revision of the
     /// replacement base, because a retained piece can start before that base.
     fn last_revision(&self) -> Option<i64> {
-        let of_pieces = self.pieces.iter().map(|piece| piece.end.main - 1);
+        let piece_revisions = self.pieces.iter().map(|piece| piece.end.main - 1);
         let replaced = self.replaced_by.map(|base| base.revision);
-        self.bases.iter().map(|base| base.revision).chain(of_pieces).chain(replaced).max()
+        self.bases.iter().map(|base| base.revision).chain(piece_revisions).chain(replaced).max()
     }
 
     fn has_all_bases(&self, timeline: &Timeline) -> bool {
@@ -100,7 +100,7 @@ pub(crate) async fn prune_at(
     let horizon = keep.horizon(now);
     for (at, timeline) in backup.timelines.iter().enumerate() {
         let timeline = &mut timeline.clone();
-        let listed = timeline.relist(repository).await?;
+        let relisted = timeline.relist(repository).await?;
         if is_listing_truncated(backup, timeline, horizon) {
             continue;
         }
@@ -114,13 +114,13 @@ pub(crate) async fn prune_at(
             pruned.objects.extend(remove_timeline_notes(backup, timeline.name, is_dry_run).await?);
         }
         let mut objects = old_base_notes(timeline, &old, is_last, keep, now);
-        objects.extend(old_objects(timeline, &old, &listed));
-        objects.extend(leftovers(backup, timeline, &listed, horizon, now).await?);
+        objects.extend(old_objects(timeline, &old, &relisted));
+        objects.extend(leftovers(backup, timeline, &relisted, horizon, now).await?);
         if !is_dry_run {
             remove(repository, timeline, &old, &objects).await?;
         }
         let sizes: BTreeMap<_, _> =
-            listed.iter().map(|object| (&object.name, object.bytes)).collect();
+            relisted.iter().map(|object| (&object.name, object.bytes)).collect();
         pruned.bytes += objects.iter().filter_map(|name| sizes.get(name)).sum::<u64>();
         pruned.bases += old.bases.len();
         pruned.objects.extend(objects);
@@ -131,17 +131,17 @@ pub(crate) async fn prune_at(
         }
     }
     // Remove duplicates. A note is listed twice if it belongs to one expired timeline and refers to another.
-    let mut named = BTreeSet::new();
-    pruned.objects.retain(|name| named.insert(name.clone()));
+    let mut referenced = BTreeSet::new();
+    pruned.objects.retain(|name| referenced.insert(name.clone()));
     damage.map_or(Ok(pruned), Err)
 }
 
-/// Whether the listing of a timeline is incomplete: a later timeline's note shows that `listed` ended after both its
+/// Whether the listing of a timeline is incomplete: a later timeline's note shows that `relisted` ended after both its
 /// last listed object and `horizon`.
-fn is_listing_truncated(backup: &Backup, listed: &Timeline, horizon: Millis) -> bool {
-    let end = listed.time_range().map_or(horizon, |(_, until)| until.max(horizon));
+fn is_listing_truncated(backup: &Backup, relisted: &Timeline, horizon: Millis) -> bool {
+    let end = relisted.time_range().map_or(horizon, |(_, until)| until.max(horizon));
     let mut notes = backup.timelines.iter().flat_map(|later| &later.notes);
-    notes.any(|note| matches!(*note, Note::Previous { time, timeline } if timeline == listed.name && time > end))
+    notes.any(|note| matches!(*note, Note::Previous { time, timeline } if timeline == relisted.name && time > end))
 }
 
 /// Verifies the base that restores will depend on once the expired objects are removed.
@@ -151,8 +151,12 @@ async fn check_replacement(
     old: &ExpiredObjects,
 ) -> Result<(), Error> {
     let Some(base) = old.replaced_by else { return Ok(()) };
-    let held = check_base(repository, timeline, base, CheckDepth::Contents).await?;
-    if held < base.revision { Err(stale_base_error(timeline, base, held)) } else { Ok(()) }
+    let snapshot_revision = check_base(repository, timeline, base, CheckDepth::Contents).await?;
+    if snapshot_revision < base.revision {
+        Err(stale_base_error(timeline, base, snapshot_revision))
+    } else {
+        Ok(())
+    }
 }
 
 /// Removes the notes that refer to a timeline, so that its absence is not reported as a loss. Returns their names.
@@ -218,7 +222,7 @@ fn find_expired(
 ) -> ExpiredObjects {
     let last_base =
         |time| timeline.bases.iter().filter(|base| base.time <= time).max_by_key(by_time);
-    let Some((first, (_, ended))) =
+    let Some((first, (_, end_time))) =
         timeline.bases.iter().min_by_key(by_time).zip(timeline.time_range())
     else {
         return ExpiredObjects::default();
@@ -230,39 +234,39 @@ fn find_expired(
     }
     // An older timeline can expire entirely. The last timeline never does, because it holds the cluster's current
     // state.
-    let all_since = (is_last || ended >= since).then(|| last_base(since).unwrap_or(first));
+    let keep_all_from = (is_last || end_time >= since).then(|| last_base(since).unwrap_or(first));
     let days = (0..Millis::from(keep.days)).map(|day| (now / DAY - day + 1) * DAY - 1);
     let days = days.take_while(|end| *end >= first.time);
-    let daily = days.filter(|end| is_last || end - DAY < ended).filter_map(last_base);
+    let daily = days.filter(|end| is_last || end - DAY < end_time).filter_map(last_base);
     let ends = chain_ends(timeline, is_last, now - Millis::from(keep.days) * DAY);
     let kept: BTreeSet<Base> = daily.copied().chain(ends.iter().map(|(base, _)| *base)).collect();
     // Check the revision as well as the time, because after a clock step a later revision may have an earlier
     // timestamp.
     let is_recent = |revision, time| {
-        all_since.is_some_and(|base| time >= base.time || revision > base.revision)
+        keep_all_from.is_some_and(|base| time >= base.time || revision > base.revision)
     };
     let is_old = |base: &Base| !is_recent(base.revision, base.time) && !kept.contains(base);
     // The cluster's state at a revision is described by the last state object at or before that revision.
-    let described =
+    let state_at =
         |revision| timeline.states.iter().rfind(|state| state.revision <= revision).copied();
-    let revisions = kept.iter().chain(all_since).map(|base| base.revision);
+    let revisions = kept.iter().chain(keep_all_from).map(|base| base.revision);
     let revisions = revisions.chain(ends.iter().map(|(_, end)| end.main - 1));
-    let described: BTreeSet<StateName> = revisions.filter_map(described).collect();
+    let state_at: BTreeSet<StateName> = revisions.filter_map(state_at).collect();
     let is_needed = |piece: &Piece| {
         let follows = |base: &Base| {
             let start = Revision::start_of(base.revision + 1);
             piece.end > start || (piece.end == start && piece.until >= base.time)
         };
         is_recent(0, piece.until)
-            || all_since.is_some_and(follows)
+            || keep_all_from.is_some_and(follows)
             || ends.iter().any(|(base, end)| follows(base) && piece.end < *end || piece.end == *end)
     };
     let bases: Vec<Base> = timeline.bases.iter().copied().filter(is_old).collect();
     let pieces: Vec<Piece> =
         timeline.pieces.iter().copied().filter(|piece| !is_needed(piece)).collect();
-    let last = all_since.or(timeline.bases.last().filter(|base| kept.contains(base)));
+    let last = keep_all_from.or(timeline.bases.last().filter(|base| kept.contains(base)));
     let is_old =
-        |state: &StateName| !is_recent(state.revision, state.time) && !described.contains(state);
+        |state: &StateName| !is_recent(state.revision, state.time) && !state_at.contains(state);
     ExpiredObjects {
         replaced_by: last.copied().filter(|_| !pieces.is_empty() || !bases.is_empty()),
         bases,
@@ -279,15 +283,15 @@ fn old_base_notes(
     keep: Retention,
     now: Millis,
 ) -> Vec<String> {
-    let noted = || timeline.notes.iter().filter_map(|note| note.base());
+    let noted_bases = || timeline.notes.iter().filter_map(|note| note.base());
     let mut with_lost = timeline.clone();
-    with_lost.bases.extend(noted().filter(|base| !timeline.bases.contains(base)));
+    with_lost.bases.extend(noted_bases().filter(|base| !timeline.bases.contains(base)));
     with_lost.bases.sort_unstable();
     let too_old = find_expired(&with_lost, is_last, keep, now).bases;
     let is_old = |base: &Base| {
         removed.bases.contains(base) || too_old.contains(base) && !timeline.bases.contains(base)
     };
-    noted().filter(is_old).map(|base| Note::Base(base).path(timeline.name)).collect()
+    noted_bases().filter(is_old).map(|base| Note::Base(base).path(timeline.name)).collect()
 }
 
 /// Finds the chains of consecutive pieces that end after `since`, either at a gap or at the end of the timeline.

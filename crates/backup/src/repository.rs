@@ -65,8 +65,8 @@ impl Repository {
             Location::Directory(directory) => {
                 if create {
                     // A backup contains all of the cluster's secrets.
-                    let made = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
-                    made.map_err(|error| failed(error.to_string()))?;
+                    let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
+                    created.map_err(|error| failed(error.to_string()))?;
                 }
                 let metadata = listing::if_present(&directory, directory.metadata());
                 if !metadata
@@ -85,8 +85,8 @@ impl Repository {
     }
 
     pub(crate) fn new(name: &str, store: Arc<dyn ObjectStore>) -> Self {
-        let (encryption, whole) = Default::default();
-        Self { name: name.to_owned(), store, root: None, hint: "", encryption, verified: whole }
+        let (encryption, verified) = Default::default();
+        Self { name: name.to_owned(), store, root: None, hint: "", encryption, verified }
     }
 
     /// Returns the same repository, configured with these encryption keys.
@@ -152,15 +152,15 @@ impl Repository {
 
     /// Returns an object's raw bytes, verifying the checksum if it is encrypted.
     pub(crate) async fn get_raw(&self, name: &str) -> Result<Bytes, Error> {
-        let got = self.store.get(&Path::from(name)).await;
-        let got = got.map_err(|error| match error {
+        let response = self.store.get(&Path::from(name)).await;
+        let response = response.map_err(|error| match error {
             object_store::Error::NotFound { .. } => Error::Missing { name: name.to_owned() },
             error => self.storage_error(error),
         })?;
-        if got.meta.size > CONTENT_BYTES_MAX as u64 {
+        if response.meta.size > CONTENT_BYTES_MAX as u64 {
             return Err(Error::damaged(name, "it is too large"));
         }
-        let object = got.bytes().await.map_err(|error| self.storage_error(error))?;
+        let object = response.bytes().await.map_err(|error| self.storage_error(error))?;
         if checksum_from_name(name).is_some_and(|checksum| checksum != crc32c::crc32c(&object)) {
             return Err(Error::damaged(name, "its checksum is wrong"));
         }
@@ -256,10 +256,10 @@ impl Repository {
     /// Whether an object has changed since this process stored or verified it, or `None` if the process has done
     /// neither.
     pub(crate) fn has_changed(&self, object: &Object) -> Option<bool> {
-        let whole = self.lock_verified();
-        let (bytes, e_tag) = whole.get(&object.name)?;
-        let both = e_tag.as_ref().zip(object.e_tag.as_ref());
-        Some(*bytes != object.bytes || both.is_some_and(|(then, now)| then != now))
+        let verified = self.lock_verified();
+        let (bytes, e_tag) = verified.get(&object.name)?;
+        let e_tags = e_tag.as_ref().zip(object.e_tag.as_ref());
+        Some(*bytes != object.bytes || e_tags.is_some_and(|(cached, current)| cached != current))
     }
 
     pub(crate) fn mark_verified(&self, object: &Object) {
@@ -267,8 +267,8 @@ impl Repository {
     }
 
     /// Removes the matching names from the cache of verified objects.
-    pub(crate) fn evict_verified(&self, is_needless: impl Fn(&str) -> bool) {
-        self.lock_verified().retain(|name, _| !is_needless(name));
+    pub(crate) fn evict_verified(&self, is_obsolete: impl Fn(&str) -> bool) {
+        self.lock_verified().retain(|name, _| !is_obsolete(name));
     }
 
     fn lock_verified(&self) -> MutexGuard<'_, Versions> {

@@ -92,19 +92,19 @@ pub async fn restore(
     let plan = plan.with_checked_wal_dir()?;
     let dir = plan.data_dir.clone();
     let is_new = !dir.exists();
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-    made.map_err(io("mkdir", &dir))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    created.map_err(io("mkdir", &dir))?;
     // Bumping the revision marks all history as compacted.
     let history = plan.bump_revision.map_or(history, |_| HistoryRetention::From(revision));
     let progress = Arc::clone(progress);
     let restored = async {
         let (contents, restored) =
             Contents::fetch(backup, timeline, revision, history, &dir).await?;
-        let making = tokio::task::spawn_blocking(move || {
+        let restore_task = tokio::task::spawn_blocking(move || {
             make_directory(&plan, &contents, server, &mut |done, total| progress.set(done, total))?;
             Ok(Restored { unknown_leases: contents.unknown_leases.get(), ..restored })
         });
-        making.await.expect("a restore does not panic")
+        restore_task.await.expect("the restore task does not panic")
     };
     let restored = restored.await;
     if restored.is_err() && is_new {
@@ -302,7 +302,7 @@ async fn auth_at(
             content => content?.auth,
         };
     // Compare the auth revisions too, because an old base looks new if the clock was ahead when it was written.
-    let is_later = |auth: &Auth| state.auth.is_none_or(|known| auth.revision >= known.revision);
+    let is_later = |auth: &Auth| state.auth.is_none_or(|current| auth.revision >= current.revision);
     Ok(base_auth.filter(is_later).or(state.auth))
 }
 
@@ -380,8 +380,9 @@ impl Leases {
     fn read(&mut self, bucket: &Bucket<'_, File>) -> Result<(), ImportError> {
         let mut entries = bucket.entries()?;
         while let Some(entry) = entries.next()? {
-            let wrong = || ImportError::Unknown(format!("lease \"{}\"", entry.key.escape_ascii()));
-            let lease = Lease::decode(entry.value).map_err(|_| wrong())?;
+            let invalid_lease =
+                || ImportError::Unknown(format!("lease \"{}\"", entry.key.escape_ascii()));
+            let lease = Lease::decode(entry.value).map_err(|_| invalid_lease())?;
             self.ttls.entry(lease.id).or_insert(lease.ttl);
         }
         Ok(())

@@ -62,13 +62,13 @@ pub enum KeysError {
     Backup(#[from] Error),
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    #[error("{error}; keys that were restored before this error: {made}")]
-    Stopped { made: usize, error: ClusterError },
+    #[error("{error}; keys that were restored before this error: {restored_count}")]
+    Stopped { restored_count: usize, error: ClusterError },
     #[error(
-        "key \"{}\" was changed after revision {revision} of the cluster: compare again; keys that were restored before this one: {made}",
+        "key \"{}\" was changed after revision {revision} of the cluster: compare again; keys that were restored before this one: {restored_count}",
         key.escape_ascii()
     )]
-    Changed { key: bytes::Bytes, revision: i64, made: usize },
+    Changed { key: bytes::Bytes, revision: i64, restored_count: usize },
 }
 
 /// Compares the cluster's keys with those in `view`. Calls `choose` with each difference, in which `old` is the
@@ -86,8 +86,14 @@ pub async fn restore_keys(
     // Fetching the first row scans the whole snapshot, so do it before connecting.
     let has_keys = rows.peek().is_some();
     let (session, _) = Cluster::new(access)?.connect().await?;
-    let mut batch =
-        Batch { session, view, changes: Vec::new(), bytes: 0, made: 0, granted: BTreeSet::new() };
+    let mut batch = Batch {
+        session,
+        view,
+        changes: Vec::new(),
+        bytes: 0,
+        restored_count: 0,
+        granted: BTreeSet::new(),
+    };
     let revision = plan.preview_revision.unwrap_or_default();
     let mut restored = KeysRestored { revision, keys: 0, skipped: 0, has_keys, unknown_leases: 0 };
     let mut leases = BTreeSet::from([0]);
@@ -98,13 +104,13 @@ pub async fn restore_keys(
         restored.revision = page.revision;
         restored.has_keys |= !page.rows.is_empty();
         let current = page.rows.into_iter().map(Ok);
-        let wanted = std::iter::from_fn(|| {
+        let backup_keys = std::iter::from_fn(|| {
             rows.next_if(|row| match (row, &next) {
                 (Ok(row), Some(next)) => row.key < *next,
                 _ => true,
             })
         });
-        for difference in differences(current, wanted) {
+        for difference in differences(current, backup_keys) {
             let difference = difference?;
             if !choose(&difference) {
                 restored.skipped += 1;
@@ -130,7 +136,7 @@ struct Batch<'v> {
     changes: Vec<Difference>,
     bytes: usize,
     /// Number of keys written by earlier transactions.
-    made: usize,
+    restored_count: usize,
     /// IDs of the leases that are known to exist in the cluster.
     granted: BTreeSet<i64>,
 }
@@ -153,8 +159,8 @@ impl Batch<'_> {
         if self.changes.is_empty() {
             return Ok(());
         }
-        let made = self.made;
-        let stopped = |error| KeysError::Stopped { made, error };
+        let restored_count = self.restored_count;
+        let stopped = |error| KeysError::Stopped { restored_count, error };
         for lease in self.changes.iter().filter_map(|change| Some(change.new.as_ref()?.lease)) {
             if lease != 0 && !self.granted.contains(&lease) {
                 let ttl = self.view.ttl(lease)?.unwrap_or(UNKNOWN_TTL);
@@ -164,18 +170,20 @@ impl Batch<'_> {
         }
         let mut count = self.changes.len();
         while !self.changes.is_empty() {
-            let made = self.made;
-            let some = &self.changes[..count.min(self.changes.len())];
+            let restored_count = self.restored_count;
+            let batch = &self.changes[..count.min(self.changes.len())];
             match self
                 .session
-                .apply_differences(some)
+                .apply_differences(batch)
                 .await
-                .map_err(|error| KeysError::Stopped { made, error })?
+                .map_err(|error| KeysError::Stopped { restored_count, error })?
             {
-                TxnOutcome::Applied => self.made += self.changes.drain(..some.len()).len(),
-                TxnOutcome::TooLarge => count = some.len() / 2,
+                TxnOutcome::Applied => {
+                    self.restored_count += self.changes.drain(..batch.len()).len()
+                }
+                TxnOutcome::TooLarge => count = batch.len() / 2,
                 TxnOutcome::Conflict(key) => {
-                    return Err(KeysError::Changed { key, revision, made });
+                    return Err(KeysError::Changed { key, revision, restored_count });
                 }
             }
         }

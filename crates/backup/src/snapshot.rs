@@ -113,17 +113,20 @@ impl BaseWriter {
         }
         self.store_part().await?;
         self.part = Vec::new();
-        let held = self.parts.inspect(&self.repository, revision).await?;
+        let info = self.parts.inspect(&self.repository, revision).await?;
         // The snapshot's revision can also be higher, if the member was compacted beyond `revision` in the meantime.
-        if held.revision != revision {
-            return Err(Error::OldSnapshot { held: held.revision, wanted: revision });
+        if info.revision != revision {
+            return Err(Error::OldSnapshot {
+                snapshot_revision: info.revision,
+                cluster_revision: revision,
+            });
         }
-        let base = Base { revision, floor: held.floor, time, id: self.id };
+        let base = Base { revision, floor: info.floor, time, id: self.id };
         let others = self.repository.objects(&format!("{}/bases", self.timeline)).await?;
         let floors = parse_names::<Base>(&others).into_iter().map(|other| other.floor);
         self.content.oldest = floors.fold(base.floor, i64::min).max(1);
         self.content.bytes = self.parts.length();
-        self.content.auth = Some(held.auth);
+        self.content.auth = Some(info.auth);
         self.base = Some(base);
         self.repository
             .put_plain(&base_name(self.timeline, base), &self.content.encode_to_vec())
@@ -152,7 +155,7 @@ pub(crate) fn snapshot_id(name: &str) -> Option<u32> {
 }
 
 /// Whether the unencrypted parts with this ID form a complete snapshot. Needs neither the base object nor a listing.
-pub(crate) async fn is_whole_snapshot(
+pub(crate) async fn is_complete_snapshot(
     repository: &Repository,
     timeline: TimelineName,
     id: u32,
@@ -197,7 +200,7 @@ pub(crate) async fn fetch_snapshot(
         parts.push(name, part.len());
     }
     if parts.length() != content.bytes || !hash.ends_with_hash() {
-        return Err(Error::damaged(&name, "its parts are not those of its snapshot"));
+        return Err(Error::damaged(&name, "its parts do not match its snapshot"));
     }
     Ok(parts)
 }
@@ -219,13 +222,13 @@ impl Parts {
     pub(crate) async fn inspect(
         &self,
         repository: &Repository,
-        wanted: i64,
+        revision: i64,
     ) -> Result<SnapshotInfo, Error> {
         let mut pages = PageCache { length: self.length(), ..PageCache::default() };
         let mut last: Option<(usize, Bytes)> = None;
         loop {
-            let held = SnapshotInfo::read(&pages, wanted);
-            let Some((offset, length)) = pages.missing.take() else { return Ok(held?) };
+            let info = SnapshotInfo::read(&pages, revision);
+            let Some((offset, length)) = pages.missing.take() else { return Ok(info?) };
             let mut bytes = Vec::with_capacity(length);
             while bytes.len() < length {
                 let next = offset + bytes.len() as u64;
@@ -237,7 +240,9 @@ impl Parts {
                 };
                 let start =
                     usize::try_from(end - next).ok().and_then(|rest| part.len().checked_sub(rest));
-                let rest = &part[start.ok_or_else(|| Error::damaged(name, "it has changed"))?..];
+                let rest = &part[start.ok_or_else(|| {
+                    Error::damaged(name, "its size has changed since it was first read")
+                })?..];
                 bytes.extend_from_slice(&rest[..rest.len().min(length - bytes.len())]);
                 last = Some((at, part));
             }

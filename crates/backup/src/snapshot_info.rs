@@ -21,8 +21,11 @@ pub(crate) struct SnapshotInfo {
 }
 
 impl SnapshotInfo {
-    /// Inspects a snapshot. If it lacks the revision `wanted`, a binary search finds its last revision.
-    pub(crate) fn read(source: impl Source, wanted: i64) -> Result<Self, etched_bolt::Error> {
+    /// Inspects a snapshot. If it lacks the revision `target_revision`, a binary search finds its last revision.
+    pub(crate) fn read(
+        source: impl Source,
+        target_revision: i64,
+    ) -> Result<Self, etched_bolt::Error> {
         let database = Database::open(source)?;
         let row = |bucket: &str, key: &[u8]| match database.root().bucket(bucket.as_bytes())? {
             Some(bucket) => bucket.get(key),
@@ -35,7 +38,7 @@ impl SnapshotInfo {
             floor = at.map_or(floor, |at| at.main.max(floor));
         }
         // Every revision above the compact revision has a record with sub revision 0.
-        let has = |main| {
+        let has_revision = |main| {
             let mut buffer = [0; etcd::Revision::BYTES_MAX];
             let mut get = |tombstone| {
                 row(etcd::KEY, etcd::Revision { main, sub: 0, tombstone }.encode(&mut buffer))
@@ -43,10 +46,10 @@ impl SnapshotInfo {
             Ok::<_, etched_bolt::Error>(get(false)?.is_some() || get(true)?.is_some())
         };
         let mut revision = floor;
-        let mut highest = wanted;
-        let mut next = wanted;
+        let mut highest = target_revision;
+        let mut next = target_revision;
         while revision < highest {
-            if has(next)? {
+            if has_revision(next)? {
                 revision = next
             } else {
                 highest = next - 1

@@ -129,13 +129,13 @@ impl Timeline {
         let mut spans = self.spans_of_bases();
         spans.sort_by_key(|span| span.first);
         spans.dedup_by(|next, span| {
-            let joined = next.first <= span.last + 1;
-            if joined {
+            let is_contiguous = next.first <= span.last + 1;
+            if is_contiguous {
                 span.last = span.last.max(next.last);
                 span.since = span.since.min(next.since);
                 span.until = span.until.max(next.until);
             }
-            joined
+            is_contiguous
         });
         spans
     }
@@ -159,20 +159,20 @@ impl Timeline {
     /// Returns the last time at which the cluster was known to have no changes at or after `end`. Empty pieces count
     /// too.
     pub(crate) fn last_seen(&self, order: &PieceOrder, end: Revision) -> Option<Millis> {
-        let ending = self.pieces.iter().filter(|piece| piece.end == end);
-        ending.map(|piece| order.set_back_after(*piece).unwrap_or(piece.until)).max()
+        let final_pieces = self.pieces.iter().filter(|piece| piece.end == end);
+        final_pieces.map(|piece| order.set_back_after(*piece).unwrap_or(piece.until)).max()
     }
 
     /// Returns the time ranges that occurred twice because the writer's clock was set back.
     pub fn clock_overlaps(&self) -> Vec<(Millis, Millis)> {
         let order = PieceOrder::new(&self.pieces);
-        let doubtful = |piece: Piece| Some((order.set_back_after(piece)?, piece.until));
-        let mut ranges: Vec<_> = self.moments().filter_map(doubtful).collect();
+        let overlap_after = |piece: Piece| Some((order.set_back_after(piece)?, piece.until));
+        let mut ranges: Vec<_> = self.moments().filter_map(overlap_after).collect();
         ranges.sort_unstable();
         ranges.dedup_by(|next, range| {
-            let joined = next.0 <= range.1;
-            range.1 = if joined { range.1.max(next.1) } else { range.1 };
-            joined
+            let is_contiguous = next.0 <= range.1;
+            range.1 = if is_contiguous { range.1.max(next.1) } else { range.1 };
+            is_contiguous
         });
         ranges
     }
@@ -223,8 +223,9 @@ impl Timeline {
         let ends = self.moments().filter(|moment| order.set_back_after(*moment).is_none());
         let until = ends.map(|moment| moment.until).max()?;
         let first = self.bases.iter().min_by_key(|base| (base.revision, base.time))?;
-        let leading = self.pieces.iter().filter(|piece| piece.start.main <= first.revision + 1);
-        let since = leading.map(|piece| piece.since).fold(first.time, Millis::min);
+        let first_pieces =
+            self.pieces.iter().filter(|piece| piece.start.main <= first.revision + 1);
+        let since = first_pieces.map(|piece| piece.since).fold(first.time, Millis::min);
         let earliest = || self.moments().map(|moment| moment.since).min();
         Some((if since <= until { since } else { earliest()? }, until))
     }
@@ -235,12 +236,12 @@ impl Timeline {
         let mut times: Vec<_> = self.moments().map(|piece| (piece.since, piece.until)).collect();
         times.sort_unstable();
         let mut pauses = Vec::new();
-        let mut seen = times.first().map_or(0, |&(since, _)| since);
+        let mut covered_until = times.first().map_or(0, |&(since, _)| since);
         for (since, until) in times {
-            if since > seen {
-                pauses.push((seen, since));
+            if since > covered_until {
+                pauses.push((covered_until, since));
             }
-            seen = seen.max(until);
+            covered_until = covered_until.max(until);
         }
         pauses
     }
@@ -343,13 +344,16 @@ mod tests {
 
     #[test]
     fn pieces_of_two_writers_overlap_and_the_fewest_are_read() {
-        let both =
+        let overlapping =
             timeline(&[(1, 4)], &[(5, 8), (8, 10), (5, 6), (6, 9), (9, 20), (10, 11), (7, 7)]);
-        let chain: Vec<_> =
-            both.chain(Revision::start_of(5)).iter().map(|p| (p.start.main, p.end.main)).collect();
+        let chain: Vec<_> = overlapping
+            .chain(Revision::start_of(5))
+            .iter()
+            .map(|p| (p.start.main, p.end.main))
+            .collect();
         assert_eq!(chain, [(5, 8), (8, 10), (9, 20)]);
-        assert_eq!(spans(&both), [(1, 19)]);
-        assert_eq!(both.end(), Some(Revision::start_of(20)));
+        assert_eq!(spans(&overlapping), [(1, 19)]);
+        assert_eq!(overlapping.end(), Some(Revision::start_of(20)));
     }
 
     #[test]

@@ -138,7 +138,7 @@ async fn verify_listed(
         None => backup.current_timeline(is_selected)?,
     };
     let last_state = timeline.states.last().filter(|_| revision.is_none());
-    let reached = now.map(|now| now.revision).or(last_state.map(|state| state.revision));
+    let cluster_revision = now.map(|now| now.revision).or(last_state.map(|state| state.revision));
     let (revision, until) = match revision {
         Some(revision) => (revision, None),
         None => timeline.last_span().map(|span| (span.last, Some(span.until)))?,
@@ -163,7 +163,7 @@ async fn verify_listed(
                 is_compared: theirs.is_some(),
                 has_stale_auth: restored.stale_auth_time.is_some()
                     || now.is_some_and(|now| now.auth != restored.auth),
-                later_revision: reached.filter(|later| *later > revision),
+                later_revision: cluster_revision.filter(|later| *later > revision),
                 until,
             }),
         },
@@ -223,8 +223,8 @@ async fn restore_base(
     timeline: &Timeline,
     base: Base,
 ) -> Result<i64, VerifyError> {
-    let alone = Timeline { bases: vec![base], ..timeline.clone() };
-    let last = alone.spans().pop().map_or(base.revision, |span| span.last);
+    let single_base = Timeline { bases: vec![base], ..timeline.clone() };
+    let last = single_base.spans().pop().map_or(base.revision, |span| span.last);
     let next = timeline.bases.iter().find(|next| **next > base);
     let revision = next.map_or(last, |next| next.revision.min(last));
     // A restore to a time after this base uses one of these state objects to select its users.
@@ -233,7 +233,7 @@ async fn restore_base(
     {
         backup.repository().get(&format!("{}/states/{state}", timeline.name)).await?;
     }
-    Ok(restored_hash(backup, &alone, revision, None).await?.0.revision)
+    Ok(restored_hash(backup, &single_base, revision, None).await?.0.revision)
 }
 
 /// Returns the hash at a revision after compacting at `floor`. `None` uses the compact revision recorded in the backup.

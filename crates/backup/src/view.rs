@@ -170,21 +170,21 @@ impl View {
     async fn from_base(
         backup: &Backup,
         timeline: &Timeline,
-        named: Base,
+        listed_base: Base,
         revision: i64,
         keys: KeyRange,
         scratch: &Path,
     ) -> Result<Self, Error> {
         let snapshot = tempfile::tempfile_in(scratch)?;
-        fetch_snapshot(backup.repository(), timeline.name, named, &snapshot).await?;
-        let SnapshotInfo { revision: held, floor, auth } =
-            SnapshotInfo::read(&snapshot, named.revision)?;
-        let base = Base { revision: held, floor, ..named };
+        fetch_snapshot(backup.repository(), timeline.name, listed_base, &snapshot).await?;
+        let SnapshotInfo { revision: snapshot_revision, floor, auth } =
+            SnapshotInfo::read(&snapshot, listed_base.revision)?;
+        let base = Base { revision: snapshot_revision, floor, ..listed_base };
         if !timeline.reaches(&base, revision) {
             let reason = format!(
-                "its snapshot has only the revisions {floor} to {held}, and no pieces lead to {revision}"
+                "its snapshot contains only revisions {floor} to {snapshot_revision}, and the changes up to {revision} are missing"
             );
-            return Err(Error::damaged(&base_name(timeline.name, named), reason));
+            return Err(Error::damaged(&base_name(timeline.name, listed_base), reason));
         }
         let database = Database::open(snapshot)?;
         let changes = tempfile::tempfile_in(scratch)?;
@@ -213,7 +213,7 @@ impl View {
             self.floor = floors.fold(self.floor, i64::max);
             for Change { revision, time, event } in part.changes {
                 let row = Row { time, sub: revision.sub, event: Some(event) }.encode_to_vec();
-                let length = u32::try_from(row.len()).expect("an object has at most 1 GiB");
+                let length = u32::try_from(row.len()).expect("an object is at most 1 GiB");
                 rows.write_all(&length.to_le_bytes())?;
                 rows.write_all(&row)?;
                 self.changes_end += (LENGTH_BYTES + row.len()) as u64;
@@ -350,10 +350,10 @@ impl View {
         first: &Bytes,
     ) -> Result<(BTreeMap<Bytes, Location>, Option<Bytes>), Error> {
         let mut index = Index { locations: BTreeMap::new(), bytes: 0, end: None };
-        let wanted = |key: &Bytes| key >= first && self.keys.contains(key);
+        let is_in_range = |key: &Bytes| key >= first && self.keys.contains(key);
         self.for_each_record(&mut |at, value| {
             let key = decode_key(value)?;
-            if at.main <= revision && wanted(&key) {
+            if at.main <= revision && is_in_range(&key) {
                 index.set(key, (!at.tombstone).then_some(Location::Database(at)));
             }
             Ok(())
@@ -362,7 +362,7 @@ impl View {
             let event = event.unwrap_or_default();
             let exists = event.r#type() == EventType::Put;
             let KeyValue { key, mod_revision, .. } = event.kv.unwrap_or_default();
-            if mod_revision <= revision && wanted(&key) {
+            if mod_revision <= revision && is_in_range(&key) {
                 index.set(key, exists.then_some(Location::Changes(offset)));
             }
             Ok(())
@@ -412,7 +412,7 @@ impl Index {
         }
         // Always keep at least one key, so that each pass makes progress.
         while self.bytes > INDEX_BYTES && self.locations.len() > 1 {
-            let (key, _) = self.locations.pop_last().expect("there are several");
+            let (key, _) = self.locations.pop_last().expect("the map has more than one entry");
             self.bytes -= key.len() + ENTRY_BYTES;
             self.end = Some(key);
         }

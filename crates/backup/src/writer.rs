@@ -40,7 +40,7 @@ pub struct Writer {
     end: Revision,
     /// The position of the next expected watch event. It is before `end` if the watch restarted in the middle of a
     /// revision.
-    arriving: Revision,
+    next_event: Revision,
     since: Millis,
     until: Millis,
     /// A revision that the watch has not delivered yet, and a time at which it was the cluster's latest revision.
@@ -78,7 +78,7 @@ impl Writer {
             first: start.main,
             start,
             end: start,
-            arriving: Revision::start_of(start.main),
+            next_event: Revision::start_of(start.main),
             since: now,
             until: now,
             awaited: None,
@@ -103,8 +103,8 @@ impl Writer {
         // The time between the two watches belongs to no piece.
         self.since = now.max(self.until);
         self.until = self.since;
-        self.arriving = Revision::start_of(self.end.main);
-        Ok(self.arriving.main)
+        self.next_event = Revision::start_of(self.end.main);
+        Ok(self.next_event.main)
     }
 
     /// Adds the events of one watch response. `complete` means that their last revision has no more events, so no
@@ -116,20 +116,20 @@ impl Writer {
         let last_change = events.last().and_then(LastChange::from_event);
         let mut gap = Ok(());
         for event in events {
-            let got = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            let Some(revision) = next_position(self.arriving, got) else {
-                gap = Err(Error::Gap { expected: self.arriving.main, got });
+            let actual = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            let Some(revision) = next_position(self.next_event, actual) else {
+                gap = Err(Error::Gap { expected: self.next_event.main, actual });
                 break;
             };
-            self.arriving = Revision { sub: revision.sub + 1, ..revision };
+            self.next_event = Revision { sub: revision.sub + 1, ..revision };
             if revision >= self.end {
-                self.end = self.arriving;
-                self.collect(event, got, now);
+                self.end = self.next_event;
+                self.collect(event, actual, now);
             }
         }
-        if complete && gap.is_ok() && self.arriving.sub > 0 {
-            self.arriving = Revision::start_of(self.arriving.main + 1);
-            self.end = self.end.max(self.arriving);
+        if complete && gap.is_ok() && self.next_event.sub > 0 {
+            self.next_event = Revision::start_of(self.next_event.main + 1);
+            self.end = self.end.max(self.next_event);
             self.last_change = last_change;
         }
         self.advance_time(now);
@@ -228,8 +228,9 @@ impl Writer {
 
     /// Returns the IDs of the leases in the buffered changes whose TTLs have not been added yet.
     pub fn unknown_leases(&self) -> Vec<i64> {
-        let known: BTreeSet<i64> = self.content.leases.iter().map(|lease| lease.id).collect();
-        self.leases.difference(&known).copied().collect()
+        let known_leases: BTreeSet<i64> =
+            self.content.leases.iter().map(|lease| lease.id).collect();
+        self.leases.difference(&known_leases).copied().collect()
     }
 
     /// Adds the granted TTL of a lease in seconds, 0 if it has already ended.

@@ -57,55 +57,55 @@ flags! {
 pub(crate) const FLAGS: [FlagSpec; 14] = concat_flags(&[&LOCATION, &CONNECTION]);
 
 /// Returns the client configuration from the flags, falling back to etcdctl's default endpoint.
-pub(crate) fn client_config(given: &ParsedArguments) -> Result<ClientConfig, Failure> {
-    explicit_client_config(given)?
-        .map_or_else(|| client_config_for(given, ENDPOINTS.name, DEFAULT_ENDPOINT), Ok)
+pub(crate) fn client_config(args: &ParsedArguments) -> Result<ClientConfig, Failure> {
+    explicit_client_config(args)?
+        .map_or_else(|| client_config_for(args, ENDPOINTS.name, DEFAULT_ENDPOINT), Ok)
 }
 
 /// Returns the client configuration from the flags, or `None` if they specify no endpoints.
 pub(crate) fn explicit_client_config(
-    given: &ParsedArguments,
+    args: &ParsedArguments,
 ) -> Result<Option<ClientConfig>, Failure> {
-    let endpoints = given.get(&ENDPOINTS);
-    let domain = value(given, &DOMAIN);
-    if !endpoints.is_empty() && !given.text(&DOMAIN).is_empty() {
+    let endpoints = args.get(&ENDPOINTS);
+    let domain = value(args, &DOMAIN);
+    if !endpoints.is_empty() && !args.text(&DOMAIN).is_empty() {
         return Err(flag_error(DOMAIN.name, "it cannot be used together with --endpoints"));
     }
     if domain.is_empty() || !endpoints.is_empty() {
         let endpoints =
             if endpoints.is_empty() { variable(&ENDPOINTS) } else { Some(endpoints.join(",")) };
-        return endpoints.map(|list| client_config_for(given, ENDPOINTS.name, &list)).transpose();
+        return endpoints.map(|list| client_config_for(args, ENDPOINTS.name, &list)).transpose();
     }
-    let found = etched_backup::block_on(find_client_urls(&domain, &value(given, &SERVICE)));
+    let found = etched_backup::block_on(find_client_urls(&domain, &value(args, &SERVICE)));
     let found = found.unwrap_or_else(|error| Err(error.to_string()));
     let found = found.map_err(|error| Failure::Failed(format!("--{}: {error}", DOMAIN.name)))?;
     let mut urls: Vec<String> = found.into_iter().map(|found| found.url).collect();
     // An SRV record must not be able to disable TLS.
-    if urls.iter().any(|url| url.starts_with("https:")) || !value(given, &CA).is_empty() {
+    if urls.iter().any(|url| url.starts_with("https:")) || !value(args, &CA).is_empty() {
         urls.retain(|url| url.starts_with("https:"));
     }
-    client_config_for(given, DOMAIN.name, &urls.join(",")).map(Some)
+    client_config_for(args, DOMAIN.name, &urls.join(",")).map(Some)
 }
 
 /// Builds the client configuration for these endpoints. `source` is the name of the flag that they came from.
 pub(crate) fn client_config_for(
-    given: &ParsedArguments,
+    args: &ParsedArguments,
     source: &str,
     endpoints: &str,
 ) -> Result<ClientConfig, Failure> {
     let endpoints: Vec<&str> = endpoints.split(',').filter(|text| !text.is_empty()).collect();
     if endpoints.is_empty() {
-        return Err(flag_error(source, "there is no endpoint"));
+        return Err(flag_error(source, "no endpoint was specified"));
     }
     for text in &endpoints {
         // A URL may contain a password.
-        let shown = text.rsplit('@').next().unwrap_or(text);
-        let wrong =
-            |reason| flag_error(source, &format!("{shown:?} is not a valid endpoint: {reason}"));
-        Endpoint::check(text).map_err(wrong)?;
+        let redacted = text.rsplit('@').next().unwrap_or(text);
+        let invalid =
+            |reason| flag_error(source, &format!("{redacted:?} is not a valid endpoint: {reason}"));
+        Endpoint::check(text).map_err(invalid)?;
     }
     // An empty value from an unset shell variable must not disable TLS.
-    let is_empty = |flag: &Flag<String>| given.has(flag) && value(given, flag).is_empty();
+    let is_empty = |flag: &Flag<String>| args.has(flag) && value(args, flag).is_empty();
     if let Some(flag) = [CA, CERT, KEY].into_iter().find(is_empty)
         && endpoints.iter().any(|text| !text.contains("://"))
     {
@@ -114,22 +114,20 @@ pub(crate) fn client_config_for(
             "the value is empty; to connect without TLS, prefix each endpoint with http://",
         ));
     }
-    let skip_verify = switch(given, &SKIP_VERIFY)?.unwrap_or(false);
+    let skip_verify = switch(args, &SKIP_VERIFY)?.unwrap_or(false);
     let defaults = Timeouts::default();
     Ok(ClientConfig {
         endpoints: endpoints.into_iter().map(str::to_owned).collect(),
-        tls: tls(given, skip_verify)?,
+        tls: tls(args, skip_verify)?,
         skip_verify,
-        needs_tls: switch(given, &INSECURE)? == Some(false),
-        user: user(given)?,
+        needs_tls: switch(args, &INSECURE)? == Some(false),
+        user: user(args)?,
         timeouts: Timeouts {
-            dial: duration(given, &DIAL_TIMEOUT)?.unwrap_or(defaults.dial),
-            command: duration(given, &COMMAND_TIMEOUT)?,
+            dial: duration(args, &DIAL_TIMEOUT)?.unwrap_or(defaults.dial),
+            command: duration(args, &COMMAND_TIMEOUT)?,
             // etcd disconnects clients that ping more often.
-            keepalive: duration(given, &KEEPALIVE_TIME)?
-                .unwrap_or_default()
-                .max(defaults.keepalive),
-            keepalive_timeout: duration(given, &KEEPALIVE_TIMEOUT)?
+            keepalive: duration(args, &KEEPALIVE_TIME)?.unwrap_or_default().max(defaults.keepalive),
+            keepalive_timeout: duration(args, &KEEPALIVE_TIMEOUT)?
                 .unwrap_or(defaults.keepalive_timeout),
         },
     })
@@ -146,15 +144,15 @@ fn variable(flag: &FlagSpec) -> Option<String> {
 }
 
 /// Returns a flag's value, falling back to its variable.
-fn value(given: &ParsedArguments, flag: &Flag<String>) -> String {
-    match given.text(flag) {
+fn value(args: &ParsedArguments, flag: &Flag<String>) -> String {
+    match args.text(flag) {
         "" => variable(flag).unwrap_or_default(),
         text => text.to_owned(),
     }
 }
 
-fn switch(given: &ParsedArguments, flag: &Flag<bool>) -> Result<Option<bool>, Failure> {
-    match (given.explicit(flag), variable(flag)) {
+fn switch(args: &ParsedArguments, flag: &Flag<bool>) -> Result<Option<bool>, Failure> {
+    match (args.explicit(flag), variable(flag)) {
         (None, Some(text)) => parse_bool(&text)
             .map(Some)
             .map_err(|_| flag_error(flag.name, &format!("{text:?} is neither true nor false"))),
@@ -163,20 +161,21 @@ fn switch(given: &ParsedArguments, flag: &Flag<bool>) -> Result<Option<bool>, Fa
 }
 
 /// Returns `None` if the duration is unset or zero.
-fn duration(given: &ParsedArguments, flag: &Flag<GoDuration>) -> Result<Option<Duration>, Failure> {
-    let value = match (given.explicit(flag), variable(flag)) {
+fn duration(args: &ParsedArguments, flag: &Flag<GoDuration>) -> Result<Option<Duration>, Failure> {
+    let value = match (args.explicit(flag), variable(flag)) {
         (None, Some(text)) => {
             GoDuration::parse(&text).map_err(|error| flag_error(flag.name, &error.0))?
         }
         (value, _) => value.unwrap_or_default(),
     };
-    let nanos = u64::try_from(value.0).map_err(|_| flag_error(flag.name, "it is negative"))?;
+    let nanos = u64::try_from(value.0)
+        .map_err(|_| flag_error(flag.name, "the duration must not be negative"))?;
     Ok((nanos > 0).then(|| Duration::from_nanos(nanos)))
 }
 
 /// Returns the TLS files after checking that they are usable.
-fn tls(given: &ParsedArguments, skip_verify: bool) -> Result<TlsInfo, Failure> {
-    let file = |flag| Some(value(given, flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
+fn tls(args: &ParsedArguments, skip_verify: bool) -> Result<TlsInfo, Failure> {
+    let file = |flag| Some(value(args, flag)).filter(|path| !path.is_empty()).map(PathBuf::from);
     let ca = TlsInfo { trusted_ca_file: file(&CA), ..TlsInfo::default() };
     let all = TlsInfo { cert_file: file(&CERT), key_file: file(&KEY), ..ca.clone() };
     for (flags, tls) in [("--cacert", ca), ("--cert and --key", all.clone())] {
@@ -190,10 +189,10 @@ fn tls(given: &ParsedArguments, skip_verify: bool) -> Result<TlsInfo, Failure> {
 }
 
 /// Returns the user name and password, parsed as etcdctl does.
-fn user(given: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
-    let user = value(given, &USER);
-    let password = value(given, &PASSWORD);
-    let has_flag = !given.text(&PASSWORD).is_empty();
+fn user(args: &ParsedArguments) -> Result<Option<(String, String)>, Failure> {
+    let user = value(args, &USER);
+    let password = value(args, &PASSWORD);
+    let has_flag = !args.text(&PASSWORD).is_empty();
     let (name, password) = match user.split_once(':') {
         _ if user.is_empty() => return Ok(None),
         Some((name, password)) if !has_flag => (name, password.to_owned()),
@@ -239,8 +238,8 @@ mod tests {
             ("--cert= --key=", "--cert"),
             ("--dial-timeout -1s", "--dial-timeout"),
         ] {
-            let said = parse_line(line).unwrap_err().to_string();
-            assert!(said.starts_with(&format!("Error: {flag}")), "{line}: {said}");
+            let message = parse_line(line).unwrap_err().to_string();
+            assert!(message.starts_with(&format!("Error: {flag}")), "{line}: {message}");
         }
     }
 }

@@ -10,7 +10,7 @@ use etched_server::Offline;
 use crate::Failure;
 use crate::output::Format;
 use crate::usage::{self, Command, GLOBAL, Selection, TOOL, WRITE_OUT, usage};
-use crate::{about, backup, cluster, console, migrate, offline, recover, restore, status};
+use crate::{backup, cluster, console, generate, migrate, offline, recover, restore, status};
 use etched_cli::cobra::{self, ArgumentError, ParsedArguments, Search};
 use etched_cli::completion::SHELLS;
 use etched_cli::spelling::nearest;
@@ -107,7 +107,7 @@ static ROOT: Command = Command {
 pub(crate) fn run(arguments: &[String]) -> Result<String, Failure> {
     // `man` is handled separately because etcdutl lacks it, and the help lists etcdutl's commands.
     if arguments == ["man"] {
-        return Ok(about::manual(&ROOT));
+        return Ok(generate::manual(&ROOT));
     }
     if arguments == ["man", "--markdown"] {
         return Ok(crate::reference::page(&ROOT));
@@ -137,14 +137,14 @@ fn select(arguments: &[String]) -> Result<Selection, Failure> {
 }
 
 fn run_selected(selection: &Selection) -> Result<String, Failure> {
-    let given = selection.parse()?;
-    if given.get(&cobra::HELP) {
+    let args = selection.parse()?;
+    if args.get(&cobra::HELP) {
         return Ok(usage::help(selection));
     }
     if let Some(run) = selection.command.run {
-        return run(&given);
+        return run(&args);
     }
-    match (selection.command.name(), given.positionals.first().map(String::as_str)) {
+    match (selection.command.name(), args.positionals.first().map(String::as_str)) {
         // A typo in a subcommand such as `backup verify` or `cluster renew` must not exit successfully.
         ("backup" | "cluster", Some(word)) => Err(unknown_command(word, selection)),
         // etcdutl prints its usage and exits successfully, so a script would assume that a snapshot was saved.
@@ -158,20 +158,21 @@ fn run_selected(selection: &Selection) -> Result<String, Failure> {
 }
 
 fn unknown_command(word: &str, group: &Selection) -> Failure {
-    Failure::Command { name: format!("{word:?}"), who: group.path().join(" ") }
+    Failure::Command { name: format!("{word:?}"), command_path: group.path().join(" ") }
 }
 
 /// Adds the command's usage to a failure that its arguments caused.
 fn with_usage(failure: Failure, selection: &Selection) -> Failure {
     match failure {
         Failure::Arguments { error, .. } => {
-            let meant = match &error {
-                ArgumentError::Unknown(wrong) => {
-                    nearest(wrong, selection.flags().iter().map(|flag| flag.name))
+            let suggestion = match &error {
+                ArgumentError::Unknown(unknown) => {
+                    nearest(unknown, selection.flags().iter().map(|flag| flag.name))
                 }
                 _ => None,
             };
-            let hint = meant.map(|name| format!("Did you mean --{name}?\n")).unwrap_or_default();
+            let hint =
+                suggestion.map(|name| format!("Did you mean --{name}?\n")).unwrap_or_default();
             Failure::Arguments { error, usage: hint + &usage(selection) }
         }
         Failure::Positionals => {
@@ -182,12 +183,12 @@ fn with_usage(failure: Failure, selection: &Selection) -> Failure {
     }
 }
 
-fn help(given: &ParsedArguments) -> Result<String, Failure> {
-    Ok(usage::help(&select(&given.positionals)?))
+fn help(args: &ParsedArguments) -> Result<String, Failure> {
+    Ok(usage::help(&select(&args.positionals)?))
 }
 
-fn completion(given: &ParsedArguments) -> Result<String, Failure> {
-    about::completion(given, &ROOT)
+fn completion(args: &ParsedArguments) -> Result<String, Failure> {
+    generate::completion(args, &ROOT)
 }
 
 fn version() -> String {
@@ -196,8 +197,8 @@ fn version() -> String {
     format!("{TOOL} version: {etcd}\nAPI version: 3.7\netched version: {etched}\n")
 }
 
-fn status(given: &ParsedArguments) -> Result<String, Failure> {
-    let [path] = given.positionals.as_slice() else {
+fn status(args: &ParsedArguments) -> Result<String, Failure> {
+    let [path] = args.positionals.as_slice() else {
         let text = "snapshot status requires exactly one argument";
         return Err(Failure::BadArguments(text.to_owned()));
     };
@@ -205,7 +206,7 @@ fn status(given: &ParsedArguments) -> Result<String, Failure> {
         Failure::Failed(format!("{action} {path}: {}", io_reason(error)))
     };
     std::fs::metadata(path).map_err(|error| io_failure("stat", &error))?;
-    let format = Format::parse(given.text(&WRITE_OUT))?;
+    let format = Format::parse(args.text(&WRITE_OUT))?;
     let file = File::open(path).map_err(|error| io_failure("open", &error))?;
     let failed = |error: etched_bolt::Error| {
         let mut text = error.to_string();
@@ -245,11 +246,11 @@ mod tests {
     #[test]
     fn a_command_is_found_by_the_beginning_of_its_name() {
         let version = run_line("vers").unwrap();
-        let begins = format!(
+        let prefix = format!(
             "etchedutl version: {}\nAPI version: 3.7\netched version: ",
             etched_server::ETCD_VERSION
         );
-        assert!(version.starts_with(&begins));
+        assert!(version.starts_with(&prefix));
         assert_eq!(run_line("--version").unwrap(), version);
         assert_eq!(run_line("co bash").unwrap(), run_line("completion bash").unwrap());
         assert!(
@@ -315,11 +316,7 @@ mod tests {
             ("migrate --data-dir x --target-version 3.6", 4, "Error: migrate needs one of --check"),
             ("migrate --to etcd", 1, "Error: required flag(s) \"data-dir\" not set\n"),
             ("migrate --to etcd --data-dir x", 1, "Error: required flag(s) \"out-dir\" not set\n"),
-            (
-                "migrate --to consul --data-dir x --out-dir y",
-                128,
-                "Error: the only value of --to is",
-            ),
+            ("migrate --to consul --data-dir x --out-dir y", 128, "Error: --to must be etcd,"),
             ("migrate --to etcd --check", 128, "Error: --check and --to cannot be used together"),
             ("migrate --check", 1, "Error: required flag(s) \"data-dir\" not set\n"),
             ("migrate --check --data-dir /nope", 1, "Error: stat /nope/member/snap/db: no such"),
@@ -347,8 +344,8 @@ mod tests {
                 "Error: unknown flag: --data-dri\nDid you mean --data-dir?\n",
             ),
             ("s status", 128, "Error: snapshot status requires exactly one argument\n"),
-            ("status --wait 1m", 128, "Error: status takes no argument such as \"1m\""),
-            ("status --wait=-1s", 128, "Error: --wait: it is negative"),
+            ("status --wait 1m", 128, "Error: unexpected argument \"1m\""),
+            ("status --wait=-1s", 128, "Error: --wait: the duration must not be negative"),
             ("snapshot status", 128, "Error: snapshot status requires exactly one argument\n"),
             ("snapshot status /nope/x", 1, "Error: stat /nope/x: no such file or directory\n"),
             ("snapshot status . -w nope", 4, "Error: unsupported output format\n"),
@@ -362,7 +359,7 @@ mod tests {
             let failure = run_line(line).unwrap_err();
             assert!(failure.to_string().starts_with(text), "{line}: {failure}");
             assert_eq!(failure.code(), code, "{line}");
-            assert!(crate::reference::EXIT_CODES.iter().any(|(listed, _)| *listed == code));
+            assert!(crate::reference::EXIT_CODES.iter().any(|(documented, _)| *documented == code));
         }
     }
 }

@@ -31,37 +31,39 @@ pub(crate) const FLAGS: [FlagSpec; 18] = concat_flags(&[&OWN_FLAGS, &access::FLA
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let settings = settings(given)?;
+pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let settings = settings(args)?;
     let mode = if settings.may_write {
-        "Its page can change and delete keys, after a confirmation."
+        "It can change and delete keys, after you confirm."
     } else {
-        "Its page cannot change anything. --write would allow it."
+        "It is read-only. Use --write to allow changes."
     };
-    let place = settings.access.endpoints.join(",");
-    let greeting =
-        format!("This console shows the cluster at {place}. {mode}\nPress Ctrl-C to end it.\n");
+    let endpoints = settings.access.endpoints.join(",");
+    let banner = format!(
+        "This console shows the cluster at {endpoints}. {mode}\nPress Ctrl-C to stop it.\n"
+    );
     let first = Once::new();
     // The reader may close stdout after the first URL. The console keeps running.
     let print_address = move |address: &str| {
-        first.call_once(|| _ = writeln!(std::io::stdout(), "{greeting}"));
+        first.call_once(|| _ = writeln!(std::io::stdout(), "{banner}"));
         let text = "Open this address in a browser. It works once:";
         _ = writeln!(std::io::stdout(), "{text}\n  {address}");
     };
-    let ended = serve(&settings, print_address);
-    let reason = ended.map_or_else(|error| error.to_string(), |()| "it has ended".to_owned());
-    Err(Failure::Failed(format!("cannot show the cluster at {place}: {reason}")))
+    let result = serve(&settings, print_address);
+    let reason = result
+        .map_or_else(|error| error.to_string(), |()| "the console stopped unexpectedly".to_owned());
+    Err(Failure::Failed(format!("cannot show the cluster at {endpoints}: {reason}")))
 }
 
-fn settings(given: &ParsedArguments) -> Result<Settings, Failure> {
-    let port = given.get(&PORT);
-    let port =
-        u16::try_from(port).map_err(|_| Failure::BadArguments(format!("{port} is no port")))?;
+fn settings(args: &ParsedArguments) -> Result<Settings, Failure> {
+    let port = args.get(&PORT);
+    let port = u16::try_from(port)
+        .map_err(|_| Failure::BadArguments(format!("{port} is not a valid port")))?;
     Ok(Settings {
-        access: access::client_config(given)?,
-        encryption: identities(given)?,
-        backup: Some(given.text(&BACKUP)).filter(|place| !place.is_empty()).map(str::to_owned),
-        may_write: given.get(&WRITE),
+        access: access::client_config(args)?,
+        encryption: identities(args)?,
+        backup: Some(args.text(&BACKUP)).filter(|location| !location.is_empty()).map(str::to_owned),
+        may_write: args.get(&WRITE),
         port,
     })
 }

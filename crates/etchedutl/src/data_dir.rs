@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use etched_cli::go_values::io_reason;
 use etched_server::store_file;
 
-use crate::plain;
+use crate::sanitize;
 
 /// Maximum number of directories suggested in a hint.
 const NAMED_MAX: usize = 5;
@@ -38,6 +38,7 @@ pub(crate) fn hint(data_dir: &Path) -> Option<String> {
     let mut found: Vec<PathBuf> =
         below.chain(above).filter(|dir| store_file(dir).is_file()).take(NAMED_MAX).collect();
     found.sort();
-    let names: Vec<String> = found.iter().map(|dir| plain::line(&dir.to_string_lossy())).collect();
+    let names: Vec<String> =
+        found.iter().map(|dir| sanitize::line(&dir.to_string_lossy())).collect();
     (!names.is_empty()).then(|| format!("did you mean the data directory {}?", names.join(" or ")))
 }

@@ -39,13 +39,13 @@ fn lock(
     try_lock: fn(&File) -> Result<(), TryLockError>,
     timeout: Option<Duration>,
 ) -> Result<File, Error> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         match try_lock(&file) {
             Ok(()) => return Ok(file),
             Err(TryLockError::Error(error)) => return Err(error.into()),
             Err(TryLockError::WouldBlock) => {
-                if timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
+                if timeout.is_some_and(|timeout| started_at.elapsed() >= timeout) {
                     return Err(Error::InUse);
                 }
                 std::thread::sleep(RETRY_INTERVAL);
@@ -195,12 +195,12 @@ mod tests {
         let before = inode();
 
         let locked = LockedDatabase::open(&path, None).unwrap();
-        let waiting = File::open(&path).unwrap();
+        let old_handle = File::open(&path).unwrap();
         assert!(matches!(locked.replace_with_copy(), Err(Error::InUse)));
         assert_eq!(inode(), before);
         assert!(!path.with_file_name(UNFINISHED).exists());
 
-        drop(waiting);
+        drop(old_handle);
         defragment(&path, None).unwrap();
         assert_ne!(inode(), before);
     }

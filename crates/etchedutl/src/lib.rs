@@ -16,7 +16,6 @@
 //! Commands, flags, output, error messages and exit codes match etcdutl 3.7.1, so that scripts work unchanged. The tool
 //! rejects an unsupported feature with an error that names it.
 
-mod about;
 mod access;
 mod backup;
 mod cluster;
@@ -25,14 +24,15 @@ mod console;
 mod data_dir;
 mod descriptions;
 mod etcd_database;
+mod generate;
 mod migrate;
 mod offline;
 mod output;
-mod plain;
 mod progress;
 mod recover;
 mod reference;
 mod restore;
+mod sanitize;
 mod status;
 mod usage;
 
@@ -47,18 +47,20 @@ pub fn main() -> ExitCode {
     match commands::run(&words) {
         Ok(text) => {
             // An error only means that the reader has closed the pipe.
-            let _ =
-                std::io::Write::write_all(&mut std::io::stdout(), plain::lines(&text).as_bytes());
+            let _ = std::io::Write::write_all(
+                &mut std::io::stdout(),
+                sanitize::lines(&text).as_bytes(),
+            );
             ExitCode::SUCCESS
         }
         Err(failure) => {
             if let Failure::Unhealthy { output, .. } = &failure {
                 let _ = std::io::Write::write_all(
                     &mut std::io::stdout(),
-                    plain::lines(output).as_bytes(),
+                    sanitize::lines(output).as_bytes(),
                 );
             } else {
-                eprint!("{}", plain::lines(&failure.to_string()));
+                eprint!("{}", sanitize::lines(&failure.to_string()));
             }
             ExitCode::from(failure.code())
         }
@@ -73,9 +75,9 @@ pub(crate) enum Failure {
     Arguments { error: ArgumentError, usage: String },
     /// The command `who` has no subcommand called `name`.
     #[error(
-        "Error: unknown command {name} for \"{who}\"\nRun '{who} --help' for usage.\nError: unknown command {name} for \"{who}\"\n"
+        "Error: unknown command {name} for \"{command_path}\"\nRun '{command_path} --help' for usage.\nError: unknown command {name} for \"{command_path}\"\n"
     )]
-    Command { name: String, who: String },
+    Command { name: String, command_path: String },
     /// etcdutl supports this form of the command, but etched does not.
     #[error("Error: {0}\n")]
     Unsupported(&'static str),

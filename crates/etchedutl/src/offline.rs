@@ -34,25 +34,25 @@ flags! {
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn hash_kv(given: &ParsedArguments) -> Result<String, Failure> {
-    let [file] = given.positionals.as_slice() else {
-        return Err(ArgumentError::Count { wanted: 1, given: given.positionals.len() }.into());
+pub(crate) fn hash_kv(args: &ParsedArguments) -> Result<String, Failure> {
+    let [file] = args.positionals.as_slice() else {
+        return Err(ArgumentError::Count { wanted: 1, given: args.positionals.len() }.into());
     };
-    let format = Format::parse(given.text(&WRITE_OUT))?;
+    let format = Format::parse(args.text(&WRITE_OUT))?;
     check_exists(Path::new(file)).map_err(Failure::Failed)?;
-    let revision = given.get(&REVISION);
+    let revision = args.get(&REVISION);
     let file = Path::new(file);
     let hash = with_progress_bar(|progress| {
-        if is_of_etcd(file) {
-            return hash_of_etcd(given, file, revision);
+        if is_etcd_database(file) {
+            return hash_of_etcd(args, file, revision);
         }
-        offline(given).hash_kv(file, revision, progress).map_err(|error| message(&error))
+        offline(args).hash_kv(file, revision, progress).map_err(|error| message(&error))
     });
     hash.map(|hash| format.hash(&hash)).map_err(Failure::Failed)
 }
 
 /// Whether the file has the format of etcd's databases and snapshots, even if it is damaged.
-fn is_of_etcd(file: &Path) -> bool {
+fn is_etcd_database(file: &Path) -> bool {
     // Rule out etched's format first, because a stored value can look like a bbolt meta page.
     if Offline::is_store(file).unwrap_or(true) {
         return false;
@@ -64,8 +64,8 @@ fn is_of_etcd(file: &Path) -> bool {
     )
 }
 
-fn hash_of_etcd(given: &ParsedArguments, file: &Path, revision: i64) -> Result<KvHash, String> {
-    etcd_database::wait_until_unused(file, offline(given).lock_timeout)
+fn hash_of_etcd(args: &ParsedArguments, file: &Path, revision: i64) -> Result<KvHash, String> {
+    etcd_database::wait_until_unused(file, offline(args).lock_timeout)
         .map_err(|error| error.to_string())?;
     hash_etcd_database(file, revision).map_err(|error| match error {
         ReadError::Start(error) => message(&error),
@@ -77,27 +77,25 @@ fn hash_of_etcd(given: &ParsedArguments, file: &Path, revision: i64) -> Result<K
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn defragment(given: &ParsedArguments) -> Result<String, Failure> {
-    let data_dir = given.text(&DATA_DIR);
+pub(crate) fn defragment(args: &ParsedArguments) -> Result<String, Failure> {
+    let data_dir = args.text(&DATA_DIR);
     if data_dir.is_empty() {
         return Err(ArgumentError::Required(DATA_DIR.name).into());
     }
     let store = store_file(Path::new(data_dir));
-    let done = require_store(Path::new(data_dir)).and_then(|()| {
+    let result = require_store(Path::new(data_dir)).and_then(|()| {
         with_progress_bar(|progress| {
-            if is_of_etcd(&store) {
-                let done = etcd_database::defragment(&store, offline(given).lock_timeout);
-                return done.map(|()| false).map_err(|error| error.to_string());
+            if is_etcd_database(&store) {
+                let result = etcd_database::defragment(&store, offline(args).lock_timeout);
+                return result.map(|()| false).map_err(|error| error.to_string());
             }
-            offline(given)
-                .defragment(Path::new(data_dir), progress)
-                .map_err(|error| message(&error))
+            offline(args).defragment(Path::new(data_dir), progress).map_err(|error| message(&error))
         })
     });
-    if done == Ok(true) {
+    if result == Ok(true) {
         eprintln!("warning: the database now has a newer format, which an older etched refuses");
     }
-    done.map(|_| String::new()).map_err(|reason| {
+    result.map(|_| String::new()).map_err(|reason| {
         Failure::Failed(format!("Failed to defragment etcd data[{data_dir}] ({reason})"))
     })
 }
@@ -107,8 +105,8 @@ fn check_exists(file: &Path) -> Result<(), String> {
     found.map(|_| ()).map_err(|error| format!("stat {}: {}", file.display(), io_reason(&error)))
 }
 
-fn offline(given: &ParsedArguments) -> Offline {
-    let timeout = given.get(&TIMEOUT).to_duration();
+fn offline(args: &ParsedArguments) -> Offline {
+    let timeout = args.get(&TIMEOUT).to_duration();
     Offline { lock_timeout: Some(timeout).filter(|timeout| !timeout.is_zero()) }
 }
 

@@ -5,7 +5,7 @@ use etched_cli::cobra::ParsedArguments;
 use etched_server::KvHash;
 
 use crate::usage::WRITE_OUT;
-use crate::{Failure, plain};
+use crate::{Failure, sanitize};
 
 /// The names of the supported output formats.
 pub(crate) const FORMATS: [&str; 4] = ["simple", "json", "fields", "table"];
@@ -42,8 +42,8 @@ impl Format {
     ///
     /// # Errors
     /// Fails for any other format.
-    pub(crate) fn simple_or_json(given: &ParsedArguments) -> Result<Self, Failure> {
-        match Self::parse(given.text(&WRITE_OUT))? {
+    pub(crate) fn simple_or_json(args: &ParsedArguments) -> Result<Self, Failure> {
+        match Self::parse(args.text(&WRITE_OUT))? {
             Self::Fields | Self::Table => Err(Failure::Format(
                 "only simple and json are supported as output format".to_owned(),
             )),
@@ -64,7 +64,7 @@ impl Format {
             Self::Fields => format!(
                 "\"Hash\" : {hash}\n\"Revision\" : {revision}\n\"Keys\" : {total_key}\n\
                  \"Size\" : {total_size}\n\"Version\" : {}\n",
-                plain::line(version)
+                sanitize::line(version)
             ),
             Self::Simple => cells(status).join(", ") + "\n",
             Self::Table => {
@@ -100,7 +100,7 @@ fn cells(status: &Status) -> [String; 5] {
         revision.to_string(),
         total_key.to_string(),
         format_size(*total_size),
-        plain::line(version),
+        sanitize::line(version),
     ]
 }
 
@@ -125,19 +125,19 @@ fn format_size(bytes: u64) -> String {
 fn table(heads: &[&str], cells: &[String]) -> String {
     let widths: Vec<usize> =
         heads.iter().zip(cells).map(|(head, cell)| head.len().max(cell.len())).collect();
-    let edge = |left: &str, between: &str, right: &str| {
+    let border = |left: &str, junction: &str, right: &str| {
         let lines: Vec<String> = widths.iter().map(|width| "\u{2500}".repeat(width + 2)).collect();
-        format!("{left}{}{right}\n", lines.join(between))
+        format!("{left}{}{right}\n", lines.join(junction))
     };
     let row = |cells: Vec<String>| format!("\u{2502} {} \u{2502}\n", cells.join(" \u{2502} "));
     let heads = heads.iter().zip(&widths).map(|(head, width)| format!("{head:^width$}"));
     let values = cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:>width$}"));
     [
-        edge("\u{250c}", "\u{252c}", "\u{2510}"),
+        border("\u{250c}", "\u{252c}", "\u{2510}"),
         row(heads.collect()),
-        edge("\u{251c}", "\u{253c}", "\u{2524}"),
+        border("\u{251c}", "\u{253c}", "\u{2524}"),
         row(values.collect()),
-        edge("\u{2514}", "\u{2534}", "\u{2518}"),
+        border("\u{2514}", "\u{2534}", "\u{2518}"),
     ]
     .concat()
 }
@@ -169,21 +169,21 @@ mod tests {
             total_size: 7_544_832,
             version: String::new(),
         };
-        let of = |name| Format::parse(name).unwrap().status(&status);
-        assert_eq!(of("simple"), "ce1d9327, 20013, 5069, 7.5 MB, \n");
+        let render = |name| Format::parse(name).unwrap().status(&status);
+        assert_eq!(render("simple"), "ce1d9327, 20013, 5069, 7.5 MB, \n");
         assert_eq!(
-            of("json"),
+            render("json"),
             "{\"hash\":3458044711,\"revision\":20013,\"totalKey\":5069,\"totalSize\":7544832,\
              \"version\":\"\"}\n"
         );
         assert_eq!(
-            of("table"),
+            render("table"),
             "┌──────────┬──────────┬────────────┬────────────┬─────────┐\n\
              │   HASH   │ REVISION │ TOTAL KEYS │ TOTAL SIZE │ VERSION │\n\
              ├──────────┼──────────┼────────────┼────────────┼─────────┤\n\
              │ ce1d9327 │    20013 │       5069 │     7.5 MB │         │\n\
              └──────────┴──────────┴────────────┴────────────┴─────────┘\n"
         );
-        assert!(of("fields").ends_with("\"Size\" : 7544832\n\"Version\" : \n"));
+        assert!(render("fields").ends_with("\"Size\" : 7544832\n\"Version\" : \n"));
     }
 }

@@ -21,23 +21,23 @@ pub(crate) fn with_progress_bar<T>(work: impl FnOnce(&Arc<Progress>) -> T) -> T 
     if !stderr().is_terminal() {
         return work(&progress);
     }
-    let (end, ended) = channel::<()>();
+    let (stop_sender, stop_receiver) = channel::<()>();
     std::thread::scope(|scope| {
-        let began = Instant::now();
-        let seen = &progress;
+        let started_at = Instant::now();
+        let shared = &progress;
         scope.spawn(move || {
             loop {
-                draw(&bar(seen.now(), began.elapsed()));
-                if ended.recv_timeout(TICK) != Err(RecvTimeoutError::Timeout) {
+                draw(&bar(shared.now(), started_at.elapsed()));
+                if stop_receiver.recv_timeout(TICK) != Err(RecvTimeoutError::Timeout) {
                     break;
                 }
             }
-            draw(&bar(seen.now(), began.elapsed()));
+            draw(&bar(shared.now(), started_at.elapsed()));
             draw("\n");
         });
-        let done = work(&progress);
-        drop(end);
-        done
+        let result = work(&progress);
+        drop(stop_sender);
+        result
     })
 }
 
@@ -52,7 +52,7 @@ fn bar((done, total): (u64, u64), elapsed: Duration) -> String {
         return format!("\r{seconds} s");
     }
     let part =
-        |of: u64| (u128::from(done.min(total)) * u128::from(of) / u128::from(total)) as usize;
+        |scale: u64| (u128::from(done.min(total)) * u128::from(scale) / u128::from(total)) as usize;
     let full = "#".repeat(part(WIDTH));
     let percent = part(100);
     format!("\r[{full:-<width$}] {percent:3} %, {seconds} s", width = WIDTH as usize)

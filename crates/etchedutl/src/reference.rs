@@ -32,13 +32,13 @@ pub(crate) const EXIT_CODES: &[(u8, &str)] = &[
 pub(crate) fn page(root: &Command) -> String {
     let mut text = format!("{INTRODUCTION}\n## Exit codes\n\n| code | meaning |\n| --- | --- |\n");
     text.extend(EXIT_CODES.iter().map(|(code, meaning)| format!("| {code} | {meaning} |\n")));
-    let mut described = Vec::new();
-    text.extend(root.subcommands.iter().map(|command| section(command, "", &mut described)));
+    let mut documented = Vec::new();
+    text.extend(root.subcommands.iter().map(|command| section(command, "", &mut documented)));
     text
 }
 
-/// Renders a command and its subcommands. `described` holds the flag rows rendered so far, each with its command.
-fn section(command: &Command, parent: &str, described: &mut Vec<(String, String)>) -> String {
+/// Renders a command and its subcommands. `documented` holds the flag rows rendered so far, each with its command.
+fn section(command: &Command, parent: &str, documented: &mut Vec<(String, String)>) -> String {
     let name = format!("{parent}{}", command.name());
     let (description, examples) = descriptions::find(&name).unwrap_or((command.about, &[]));
     let level = if parent.is_empty() { "##" } else { "###" };
@@ -47,15 +47,15 @@ fn section(command: &Command, parent: &str, described: &mut Vec<(String, String)
         text += &format!("\n    {TOOL} {parent}{}\n", command.usage_line);
         let examples = examples.iter().filter(|line| **line != name);
         text.extend(examples.map(|line| format!("    {TOOL} {line}\n")));
-        text += &flag_table(command.flags, &name, described);
+        text += &flag_table(command.flags, &name, documented);
     }
     let parent = format!("{name} ");
-    text.extend(command.subcommands.iter().map(|below| section(below, &parent, described)));
+    text.extend(command.subcommands.iter().map(|below| section(below, &parent, documented)));
     text
 }
 
 /// Flags already described for an earlier command share one row, which links to that command.
-fn flag_table(flags: &[FlagSpec], command: &str, described: &mut Vec<(String, String)>) -> String {
+fn flag_table(flags: &[FlagSpec], command: &str, documented: &mut Vec<(String, String)>) -> String {
     let mut rows = String::new();
     let mut repeated = BTreeMap::<String, Vec<String>>::new();
     for flag in flags {
@@ -63,11 +63,11 @@ fn flag_table(flags: &[FlagSpec], command: &str, described: &mut Vec<(String, St
         let default =
             if flag.default.is_empty() { String::new() } else { format!("`{}`", flag.default) };
         let row = format!("| {name} | {default} | {} |\n", escaped(flag.help));
-        if let Some((_, earlier)) = described.iter().find(|(known, _)| *known == row) {
+        if let Some((_, earlier)) = documented.iter().find(|(earlier_row, _)| *earlier_row == row) {
             repeated.entry(earlier.clone()).or_default().push(name);
         } else {
             rows += &row;
-            described.push((row, command.to_owned()));
+            documented.push((row, command.to_owned()));
         }
     }
     for (earlier, names) in repeated {

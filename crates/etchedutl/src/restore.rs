@@ -44,13 +44,13 @@ flags! {
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let [snapshot] = given.positionals.as_slice() else {
+pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let [snapshot] = args.positionals.as_slice() else {
         let text = "snapshot restore requires exactly one argument";
         return Err(Failure::BadArguments(text.to_owned()));
     };
-    let plan = plan(given, Path::new(snapshot), bump(given)?, given.text(&CLUSTER))?;
-    let release = release(given, given.text(&TO))?;
+    let plan = plan(args, Path::new(snapshot), bump(args)?, args.text(&CLUSTER))?;
+    let release = release(args, args.text(&TO))?;
     log("restoring snapshot", &plan);
     let restored = with_progress_bar(|progress| match release {
         Some(release) => restore_for(release, &plan, progress),
@@ -62,25 +62,27 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
 }
 
 /// Parses the value of `--to` as an etcd release. Returns `None` for `etched`.
-pub(crate) fn release(given: &ParsedArguments, to: &str) -> Result<Option<Release>, Failure> {
+pub(crate) fn release(args: &ParsedArguments, to: &str) -> Result<Option<Release>, Failure> {
     let refusal = match Release::parse(to) {
         None if to == "etched" => return Ok(None),
-        None => format!("--to is etched or etcd, or one of etcd-3.4 to etcd-3.7, not {to:?}"),
-        release if given.text(&WAL_DIR).is_empty() => return Ok(release),
-        Some(_) => "--wal-dir cannot be used with --to etcd: move member/wal later".to_owned(),
+        None => format!("--to must be etched, etcd, or one of etcd-3.4 to etcd-3.7, not {to:?}"),
+        release if args.text(&WAL_DIR).is_empty() => return Ok(release),
+        Some(_) => {
+            "--wal-dir cannot be used with --to etcd: move member/wal after the restore".to_owned()
+        }
     };
     Err(Failure::BadArguments(refusal))
 }
 
 /// The value of `--bump-revision`.
-pub(crate) fn bump(given: &ParsedArguments) -> Result<u64, Failure> {
-    let bump = given.get(&BUMP);
-    check_bump(given, bump).map(|()| bump)
+pub(crate) fn bump(args: &ParsedArguments) -> Result<u64, Failure> {
+    let bump = args.get(&BUMP);
+    check_bump(args, bump).map(|()| bump)
 }
 
 /// Checks that `--mark-compacted` is given if and only if the revision is bumped.
-pub(crate) fn check_bump(given: &ParsedArguments, bump: u64) -> Result<(), Failure> {
-    if (bump > 0) == given.get(&COMPACTED) {
+pub(crate) fn check_bump(args: &ParsedArguments, bump: u64) -> Result<(), Failure> {
+    if (bump > 0) == args.get(&COMPACTED) {
         return Ok(());
     }
     let text = "--mark-compacted required if --revision-bump > 0";
@@ -89,20 +91,20 @@ pub(crate) fn check_bump(given: &ParsedArguments, bump: u64) -> Result<(), Failu
 
 /// Builds the restore plan from the flags. `cluster` lists the members.
 pub(crate) fn plan(
-    given: &ParsedArguments,
+    args: &ParsedArguments,
     snapshot: &Path,
     bump: u64,
     cluster: &str,
 ) -> Result<Restore, Failure> {
     let bad_url = |error: UrlError| Failure::Failed(error.to_string());
-    let advertised = Url::parse_list(given.text(&PEER_URLS)).map_err(bad_url)?;
-    let name = given.text(&NAME).to_owned();
+    let advertised = Url::parse_list(args.text(&PEER_URLS)).map_err(bad_url)?;
+    let name = args.text(&NAME).to_owned();
     let cluster = InitialCluster::parse(cluster).map_err(bad_url)?;
     let cluster = cluster.checked(&name, Some(&advertised)).map_err(|error| match error {
         BootstrapError::PeerUrl(error) => bad_url(error),
         error => Failure::Failed(error.to_string()),
     })?;
-    let data_dir = match given.text(&DATA_DIR) {
+    let data_dir = match args.text(&DATA_DIR) {
         "" => PathBuf::from(format!("{name}.etcd")),
         data_dir => PathBuf::from(data_dir),
     };
@@ -110,19 +112,19 @@ pub(crate) fn plan(
         let data_dir = quote(&data_dir.to_string_lossy());
         return Err(Failure::Failed(format!("data-dir {data_dir} not empty or could not be read")));
     }
-    let wal_dir = Some(given.text(&WAL_DIR)).filter(|dir| !dir.is_empty());
+    let wal_dir = Some(args.text(&WAL_DIR)).filter(|dir| !dir.is_empty());
     if let Some(dir) = wal_dir.filter(|dir| Path::new(dir).exists() && !is_empty(Path::new(dir))) {
         return Err(Failure::Failed(format!("wal-dir {} exists", quote(dir))));
     }
     let text = |urls: Vec<Url>| urls.iter().map(|url| url.as_str().to_owned()).collect();
     Ok(Restore {
         snapshot: snapshot.to_owned(),
-        skip_hash_check: given.get(&SKIP_HASH_CHECK),
+        skip_hash_check: args.get(&SKIP_HASH_CHECK),
         data_dir,
         wal_dir: wal_dir.map(PathBuf::from),
         name,
         members: cluster.members.into_iter().map(|(name, urls)| (name, text(urls))).collect(),
-        token: given.text(&TOKEN).to_owned(),
+        token: args.text(&TOKEN).to_owned(),
         bump_revision: Some(bump).filter(|bump| *bump > 0),
     })
 }

@@ -39,23 +39,27 @@ const HEADS: [&str; 11] = [
 
 /// # Errors
 /// [`Failure::Unhealthy`] with the report, unless its exit code is 0.
-pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    if let Some(word) = given.positionals.first() {
+pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    if let Some(word) = args.positionals.first() {
         return Err(Failure::BadArguments(format!(
-            "status takes no argument such as {word:?}: write --wait=DURATION or --endpoints URLS, or use snapshot status for a file"
+            "unexpected argument {word:?}: use --wait=DURATION or --endpoints URLS, or use snapshot status for a file"
         )));
     }
-    let format = Format::parse(given.text(&WRITE_OUT))?;
+    let format = Format::parse(args.text(&WRITE_OUT))?;
     if format == Format::Fields {
         return Err(Failure::Format(
             "only simple, table and json are supported as output format".to_owned(),
         ));
     }
-    let wait = given.explicit(&WAIT).map(|wait| u64::try_from(wait.0)).transpose();
-    let wait = wait.map_err(|_| Failure::BadArguments("--wait: it is negative".to_owned()))?;
-    let report = observe(given, Duration::from_nanos(wait.unwrap_or(0)))?;
+    let wait = args.explicit(&WAIT).map(|wait| u64::try_from(wait.0)).transpose();
+    let wait = wait.map_err(|_| {
+        Failure::BadArguments("--wait: the duration must not be negative".to_owned())
+    })?;
+    let report = observe(args, Duration::from_nanos(wait.unwrap_or(0)))?;
     let output = match format {
-        Format::Json => serde_json::to_string(&report).expect("a report has no maps") + "\n",
+        Format::Json => {
+            serde_json::to_string(&report).expect("the report is serializable as JSON") + "\n"
+        }
         _ => render(&report),
     };
     let code = match report.health {
@@ -68,8 +72,8 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     Err(Failure::Unhealthy { output, code })
 }
 
-fn observe(given: &ParsedArguments, wait: Duration) -> Result<Report, Failure> {
-    let access = access::client_config(given)?;
+fn observe(args: &ParsedArguments, wait: Duration) -> Result<Report, Failure> {
+    let access = access::client_config(args)?;
     let client = Client::new(&access).map_err(|error| Failure::Failed(error.to_string()))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Failed(error.to_string()))?;
@@ -84,9 +88,9 @@ fn render(report: &Report) -> String {
     let mut parts = vec![format!("{}\n", report.summary)];
     parts.extend((!report.members.is_empty()).then(|| table(&report.members)));
     if report.findings.is_empty() {
-        let doubt =
+        let caveat =
             if report.health == Health::Healthy { "" } else { ", but the health is not known" };
-        parts.push(format!("No findings{doubt}.\n"));
+        parts.push(format!("No findings{caveat}.\n"));
     }
     parts.extend(report.findings.iter().chain(&report.notes).map(paragraph));
     if !report.unseen.is_empty() {

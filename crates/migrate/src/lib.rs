@@ -81,7 +81,7 @@ pub fn copy_from(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let source = Source::new(access)?;
     let target = Target::open(target)?;
-    let copying = Copier {
+    let copier = Copier {
         follow,
         source,
         target,
@@ -90,7 +90,7 @@ pub fn copy_from(
         has_connected: false,
         restarts: 0,
     };
-    runtime.map_err(CopyError::Begin)?.block_on(copying.run())
+    runtime.map_err(CopyError::Begin)?.block_on(copier.run())
 }
 
 struct Copier<'t> {
@@ -137,10 +137,10 @@ impl UnversionedState {
 impl Copier<'_> {
     async fn run(mut self) -> Result<Copied, CopyError> {
         let mut backoff = BACKOFF_MIN;
-        let compared = loop {
+        let comparison = loop {
             let before = self.target.revision();
             match self.attempt().await {
-                Ok(compared) => break compared,
+                Ok(comparison) => break comparison,
                 Err(AttemptError::Failed(error)) => return Err(error),
                 Err(AttemptError::Unavailable(reason)) if !self.has_connected => {
                     return Err(CopyError::Unreachable(reason));
@@ -162,13 +162,13 @@ impl Copier<'_> {
                     self.target.abandon();
                 }
             }
-            let moved = self.target.revision() != before;
-            backoff = if moved { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
+            let has_advanced = self.target.revision() != before;
+            backoff = if has_advanced { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
             sleep(backoff).await;
         };
         let revision = self.target.revision().unwrap_or_default();
         (self.report)(&format!("comparing the copy with the source, at revision {revision}"));
-        let SourceCheck { hash, alarms } = compared;
+        let SourceCheck { hash, alarms } = comparison;
         let copied = UnversionedState {
             auth: self.target.auth()?,
             leases: self.target.listed_leases(),
@@ -202,11 +202,11 @@ impl Copier<'_> {
     }
 
     fn check_cluster(&self, now: &ClusterStatus) -> Result<(), CopyError> {
-        let source_is = now.cluster_id;
+        let source_cluster = now.cluster_id;
         let dir = self.target.directory();
         match self.target.cluster()? {
-            Some(found) if found != source_is => {
-                Err(CopyError::OtherCluster { dir, found, source_is })
+            Some(found) if found != source_cluster => {
+                Err(CopyError::OtherCluster { dir, found, source_cluster })
             }
             _ => Ok(()),
         }
@@ -221,10 +221,10 @@ impl Copier<'_> {
         (self.report)("fetching a snapshot");
         let mut file = self.target.begin()?;
         let report = &mut self.report;
-        let mut told = Instant::now();
+        let mut last_report = Instant::now();
         let mut progress = |received: u64, remaining: u64| {
-            if told.elapsed() >= REPORT_INTERVAL {
-                told = Instant::now();
+            if last_report.elapsed() >= REPORT_INTERVAL {
+                last_report = Instant::now();
                 report(&format!("{} of {} MB", received >> 20, (received + remaining) >> 20));
             }
         };
@@ -233,9 +233,7 @@ impl Copier<'_> {
         (self.report)("importing the snapshot");
         self.target.import_snapshot(file, cluster_id)?;
         if self.target.may_have_had_v2_keys()? {
-            (self.report)(
-                "if the source runs with --enable-v2, its keys of the v2 API are not copied",
-            );
+            (self.report)("if the source runs with --enable-v2, its v2 API keys are not copied");
         }
         let revision = self.target.revision().unwrap_or_default();
         (self.report)(&format!("the snapshot has everything up to revision {revision}"));
@@ -247,12 +245,12 @@ impl Copier<'_> {
     /// Restarts the copy if users or roles have changed, since a watch does not report such changes.
     fn check_auth(&self, now: AuthState) -> Result<(), AttemptError> {
         let copied = self.target.auth()?;
-        let what = match now.revision == copied.revision {
+        let message = match now.revision == copied.revision {
             _ if now == copied => return Ok(()),
             true => "authentication was enabled",
             false => "users or roles have changed",
         };
-        Err(AttemptError::Restart(what.to_owned()))
+        Err(AttemptError::Restart(message.to_owned()))
     }
 
     /// Copies all changes up to the source's current revision, and returns that revision.
@@ -263,11 +261,11 @@ impl Copier<'_> {
     ) -> Result<i64, AttemptError> {
         let now = session.status().await?;
         now.auth.map_or(Ok(()), |auth| self.check_auth(auth))?;
-        let mut told = Instant::now();
+        let mut last_report = Instant::now();
         while self.target.revision() < Some(now.revision) {
             self.target.append(watch.next().await?)?;
-            if told.elapsed() >= REPORT_INTERVAL {
-                told = Instant::now();
+            if last_report.elapsed() >= REPORT_INTERVAL {
+                last_report = Instant::now();
                 let revision = self.target.revision().unwrap_or_default();
                 (self.report)(&format!("copied up to revision {revision} of {}", now.revision));
             }
@@ -323,11 +321,11 @@ impl Copier<'_> {
 
     fn record_lease(
         &mut self,
-        told: Option<Result<LeaseResponse, JoinError>>,
+        joined: Option<Result<LeaseResponse, JoinError>>,
     ) -> Result<(), AttemptError> {
-        let Some(told) = told else { return Ok(()) };
+        let Some(joined) = joined else { return Ok(()) };
         if let (id, Some(ttl)) =
-            told.map_err(|error| AttemptError::Unavailable(error.to_string()))??
+            joined.map_err(|error| AttemptError::Unavailable(error.to_string()))??
         {
             self.target.add_lease(id, ttl);
         }

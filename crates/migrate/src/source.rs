@@ -176,10 +176,10 @@ fn take_complete_revisions(
     let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
     buffered.extend(events);
     let incomplete = buffered.last().map(revision).filter(|_| is_fragment);
-    let whole = incomplete.map_or(buffered.len(), |incomplete| {
+    let complete_count = incomplete.map_or(buffered.len(), |incomplete| {
         buffered.partition_point(|event| revision(event) < incomplete)
     });
-    buffered.drain(..whole).collect()
+    buffered.drain(..complete_count).collect()
 }
 
 impl From<Error> for AttemptError {
@@ -230,59 +230,60 @@ mod tests {
     fn source_at(address: &str) -> Source {
         let access =
             ClientConfig { endpoints: vec![address.to_owned()], ..ClientConfig::default() };
-        Source::new(&access).expect("no certificates")
+        Source::new(&access).expect("a client without TLS needs no certificates")
     }
 
     #[test]
     fn the_last_check_of_a_source_finds_changes_without_a_revision() {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let loopback = || vec![Listen::plain("127.0.0.1:0")];
         let data_dir = directory.path().join("data");
         let config = Config { data_dir, client: loopback(), peer: loopback(), ..Config::default() };
         let handle = etched_server::start(config).unwrap_or_else(|error| panic!("{error}"));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.expect("a runtime").block_on(async {
-            handle.ready().await.expect("it serves");
+        runtime.expect("a runtime can be built").block_on(async {
+            handle.ready().await.expect("the server is serving");
             let mut source = source_at(&handle.addresses()[0]);
-            let (session, now) = source.open().await.ok().expect("it serves");
+            let (session, now) = source.open().await.ok().expect("the server is serving");
             let leases = BTreeSet::new();
             let alarms = BTreeSet::new();
             let mut copied = UnversionedState { auth: now.auth.unwrap(), leases, alarms };
-            let mut look = async |copied: &UnversionedState| copied.compare(&mut source).await.ok();
-            assert_eq!(look(&copied).await, Some((1, false)));
+            let mut compare_with_source =
+                async |copied: &UnversionedState| copied.compare(&mut source).await.ok();
+            assert_eq!(compare_with_source(&copied).await, Some((1, false)));
 
             let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
-            session.channel.lease().lease_grant(grant).await.expect("a lease");
-            assert_eq!(look(&copied).await, Some((1, true)));
+            session.channel.lease().lease_grant(grant).await.expect("the lease is granted");
+            assert_eq!(compare_with_source(&copied).await, Some((1, true)));
             copied.leases.insert(7);
-            assert_eq!(look(&copied).await, Some((1, false)));
+            assert_eq!(compare_with_source(&copied).await, Some((1, false)));
 
             let action = AlarmAction::Activate.into();
             let alarm = pb::AlarmType::Nospace.into();
-            let raise = pb::AlarmRequest { action, member_id: 1, alarm };
-            session.channel.maintenance().alarm(raise).await.expect("an alarm");
-            assert_eq!(look(&copied).await, Some((1, true)));
-            copied.alarms = session.alarms().await.ok().expect("it serves");
-            assert_eq!(look(&copied).await, Some((1, false)));
+            let alarm_request = pb::AlarmRequest { action, member_id: 1, alarm };
+            session.channel.maintenance().alarm(alarm_request).await.expect("the alarm is raised");
+            assert_eq!(compare_with_source(&copied).await, Some((1, true)));
+            copied.alarms = session.alarms().await.ok().expect("the server is serving");
+            assert_eq!(compare_with_source(&copied).await, Some((1, false)));
 
             let name = "root".to_owned();
             let mut auth = session.channel.auth();
             let options = Some(UserAddOptions { no_password: true });
             let user = pb::AuthUserAddRequest { name: name.clone(), options, ..Default::default() };
-            auth.user_add(user).await.expect("a user");
+            auth.user_add(user).await.expect("the user is added");
             let role = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name };
-            auth.user_grant_role(role).await.expect("a role");
-            copied.auth = session.status().await.ok().expect("it serves").auth.unwrap();
-            assert_eq!(look(&copied).await, Some((1, false)));
-            auth.auth_enable(pb::AuthEnableRequest {}).await.expect("there is root");
-            assert_eq!(look(&copied).await, Some((1, true)));
+            auth.user_grant_role(role).await.expect("the role is granted");
+            copied.auth = session.status().await.ok().expect("the server is serving").auth.unwrap();
+            assert_eq!(compare_with_source(&copied).await, Some((1, false)));
+            auth.auth_enable(pb::AuthEnableRequest {}).await.expect("the root user exists");
+            assert_eq!(compare_with_source(&copied).await, Some((1, true)));
         });
         handle.stop();
     }
 
     #[test]
     fn events_of_a_split_revision_are_held_until_it_is_complete() {
-        let of = |revisions: &[i64]| -> Vec<Event> {
+        let events_at = |revisions: &[i64]| -> Vec<Event> {
             let event = |&mod_revision: &i64| Event {
                 kv: Some(KeyValue { mod_revision, ..KeyValue::default() }),
                 ..Event::default()
@@ -290,12 +291,15 @@ mod tests {
             revisions.iter().map(event).collect()
         };
         let mut buffered = Vec::new();
-        assert_eq!(take_complete_revisions(&mut buffered, of(&[2, 3, 3]), true), of(&[2]));
-        assert_eq!(take_complete_revisions(&mut buffered, of(&[3]), true), of(&[]));
         assert_eq!(
-            take_complete_revisions(&mut buffered, of(&[3, 4]), false),
-            of(&[3, 3, 3, 3, 4])
+            take_complete_revisions(&mut buffered, events_at(&[2, 3, 3]), true),
+            events_at(&[2])
         );
-        assert_eq!(take_complete_revisions(&mut buffered, of(&[]), false), of(&[]));
+        assert_eq!(take_complete_revisions(&mut buffered, events_at(&[3]), true), events_at(&[]));
+        assert_eq!(
+            take_complete_revisions(&mut buffered, events_at(&[3, 4]), false),
+            events_at(&[3, 3, 3, 3, 4])
+        );
+        assert_eq!(take_complete_revisions(&mut buffered, events_at(&[]), false), events_at(&[]));
     }
 }

@@ -72,7 +72,7 @@ pub(super) struct Target {
     /// The leases in the source's most recent lease list.
     listed: BTreeSet<i64>,
     /// Every lease seen in a lease list or watch event since [`Self::forget_leases`], including those that have ended.
-    seen: BTreeSet<i64>,
+    seen_leases: BTreeSet<i64>,
     checkpointed: Instant,
     /// Whether there are changes after the last checkpoint.
     unsaved: bool,
@@ -97,7 +97,7 @@ impl Target {
             last: Revision::default(),
             leases: BTreeMap::new(),
             listed: BTreeSet::new(),
-            seen: BTreeSet::new(),
+            seen_leases: BTreeSet::new(),
             checkpointed: Instant::now(),
             unsaved: false,
         };
@@ -113,12 +113,12 @@ impl Target {
 
     /// Resumes from this database if it is marked as a copy.
     fn attach(&mut self, storage: Arc<Storage>) -> Result<(), CopyError> {
-        let is_copy = storage.rows(Table::Meta).map_err(ImportError::from)?;
-        if !is_copy.iter().any(|(key, _)| key == COPY_OF) {
+        let meta_rows = storage.rows(Table::Meta).map_err(ImportError::from)?;
+        if !meta_rows.iter().any(|(key, _)| key == COPY_OF) {
             return Ok(());
         }
         let last = storage.view().last().map_err(ImportError::from)?.unwrap_or_default();
-        let compact = compact_state(&storage).map_err(unstartable)?;
+        let compact = compact_state(&storage).map_err(startup_error)?;
         let floor = compact.scheduled.max(compact.finished).unwrap_or_default();
         // An empty database is at revision 1. If the last change was compacted away, the current revision is the
         // compact revision.
@@ -175,8 +175,8 @@ impl Target {
         self.storage = None;
         self.disk().begin(&self.plan, &self.unfinished)?;
         let path = self.snapshot_file();
-        let made = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
-        Ok(made.map_err(restore::io("create", &path))?)
+        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path);
+        Ok(file.map_err(restore::io("create", &path))?)
     }
 
     /// Creates an unnamed temporary file in the staging directory.
@@ -199,7 +199,7 @@ impl Target {
         snapshot::verify(&file).map_err(ImportError::from)?;
         let database = Database::open(file).map_err(ImportError::from)?;
         let store = &self.unfinished.store;
-        let snap = store.parent().expect("the store lies in a folder");
+        let snap = store.parent().expect("the database path has a parent directory");
         RealDisk.create_dir(snap).map_err(restore::io("mkdir", snap))?;
         let (storage, _) = Storage::open(store, Options::default()).map_err(ImportError::from)?;
         let mut indexing = Some(IndexLoader::default());
@@ -209,11 +209,11 @@ impl Target {
         })?;
         let storage = Arc::new(storage);
         // Validate the database now, so that an error does not surface only after hours of following the source.
-        LoadedStore::read(OFFLINE_LEASE_OPTIONS, &storage, indexing).map_err(unstartable)?;
+        LoadedStore::read(OFFLINE_LEASE_OPTIONS, &storage, indexing).map_err(startup_error)?;
         let row = Bytes::copy_from_slice(&cluster_id.to_be_bytes());
         let rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), Some(row))];
-        let whole = Commit { rows, ..Commit::default() };
-        storage.commit(&whole, Durability::Checkpoint).map_err(ImportError::from)?;
+        let commit = Commit { rows, ..Commit::default() };
+        storage.commit(&commit, Durability::Checkpoint).map_err(ImportError::from)?;
         drop(database);
         let file = self.snapshot_file();
         RealDisk.remove(&file).map_err(restore::io("remove", &file))?;
@@ -229,7 +229,7 @@ impl Target {
             let kv = event.kv.unwrap_or_default();
             self.last = next_revision(self.last, kv.mod_revision)?;
             if kv.lease != 0 {
-                self.seen.insert(kv.lease);
+                self.seen_leases.insert(kv.lease);
             }
             // For a deletion, the database records only the key.
             let kv = if deleted { KeyValue { key: kv.key, ..KeyValue::default() } } else { kv };
@@ -241,19 +241,19 @@ impl Target {
         if !self.unsaved {
             return Ok(());
         }
-        let due = self.checkpointed.elapsed() >= CHECKPOINT_INTERVAL;
-        if due {
+        let is_due = self.checkpointed.elapsed() >= CHECKPOINT_INTERVAL;
+        if is_due {
             self.checkpointed = Instant::now();
             self.unsaved = false;
         } else if commit.records.is_empty() {
             return Ok(());
         }
-        let durability = if due { Durability::Checkpoint } else { Durability::Buffered };
+        let durability = if is_due { Durability::Checkpoint } else { Durability::Buffered };
         Ok(self.commit(&commit, durability)?)
     }
 
     fn storage(&self) -> &Arc<Storage> {
-        self.storage.as_ref().expect("a copy goes on from a whole snapshot")
+        self.storage.as_ref().expect("storage is open once the snapshot has been imported")
     }
 
     fn commit(&self, commit: &Commit, durability: Durability) -> Result<(), CopyError> {
@@ -263,13 +263,13 @@ impl Target {
     /// Records the source's current lease list, and drops the TTLs of leases that are not in it.
     pub(super) fn retain_leases(&mut self, leases: &[i64]) {
         self.listed = leases.iter().copied().collect();
-        self.seen.extend(leases);
+        self.seen_leases.extend(leases);
         self.leases.retain(|id, _| self.listed.contains(id));
     }
 
     /// Discards the TTLs of all leases, because a client may have revoked a lease and granted another with the same ID.
     pub(super) fn forget_leases(&mut self) {
-        self.seen.clear();
+        self.seen_leases.clear();
         self.leases.clear();
     }
 
@@ -295,12 +295,12 @@ impl Target {
         theirs: &KvHash,
     ) -> Result<(), CopyError> {
         self.put_unversioned_state(alarms, theirs.compact_revision)?;
-        let opened =
-            LoadedStore::read(OFFLINE_LEASE_OPTIONS, self.storage(), None).map_err(unstartable)?;
+        let opened = LoadedStore::read(OFFLINE_LEASE_OPTIONS, self.storage(), None)
+            .map_err(startup_error)?;
         if opened.current_revision() > REVISION_MAX {
             return Err(RestoreError::TooHigh(opened.current_revision()).into());
         }
-        let ours = opened.hash_kv(theirs.revision).map_err(unstartable)?;
+        let ours = opened.hash_kv(theirs.revision).map_err(startup_error)?;
         let ended_leases = self.ended_leases(&opened.attachments);
         drop(opened);
         self.commit(&ended_leases, Durability::Buffered)?;
@@ -318,15 +318,17 @@ impl Target {
             // Remove the WAL left by an attempt that was killed at this point.
             let _ = RealDisk.remove_dir(&self.unfinished.wal);
         }
-        let storage = self.storage.take().expect("a copy goes on from a whole snapshot");
+        let storage =
+            self.storage.take().expect("storage is open once the snapshot has been imported");
         // This closure removes the `copyOf` marker, and runs after the WAL is created. Until then, rerunning the
         // command resumes the copy.
         let last = || {
             let (applied, conf_state) = restore::initial_raft_state(&members);
             let mut rows = vec![(Table::Meta, Bytes::from_static(COPY_OF), None)];
             rows.extend(members.values().map(etched_cluster::member::Member::row));
-            let whole = Commit { rows, applied, conf_state: Some(conf_state), ..Commit::default() };
-            let committed = storage.commit(&whole, Durability::Checkpoint);
+            let commit =
+                Commit { rows, applied, conf_state: Some(conf_state), ..Commit::default() };
+            let committed = storage.commit(&commit, Durability::Checkpoint);
             drop(storage);
             Ok(committed.map_err(ImportError::from)?)
         };
@@ -336,9 +338,11 @@ impl Target {
     /// Returns a commit that adds the leases which ended at the source after the last copied change. The copy still
     /// holds their keys, which would never expire without a lease.
     fn ended_leases(&self, attachments: &[Attachment]) -> Commit {
-        let attached: BTreeSet<i64> = attachments.iter().map(|key| key.lease).collect();
-        let ended = attached.intersection(&self.seen).filter(|id| !self.leases.contains_key(id));
-        let rows = ended.map(|id| lease_row(*id, ENDED_LEASE_TTL));
+        let attached_leases: BTreeSet<i64> = attachments.iter().map(|key| key.lease).collect();
+        let expired = attached_leases
+            .intersection(&self.seen_leases)
+            .filter(|id| !self.leases.contains_key(id));
+        let rows = expired.map(|id| lease_row(*id, ENDED_LEASE_TTL));
         let rows = rows.map(|(key, value)| (Table::Lease, key, Some(value))).collect();
         Commit { rows, ..Commit::default() }
     }
@@ -352,7 +356,7 @@ impl Target {
         let alarms = alarms.iter().map(|alarm| (alarm.clone(), Bytes::new()));
         self.replace(&mut commit, Table::Alarm, alarms.collect())?;
         commit.rows.push((Table::Cluster, Bytes::from_static(DOWNGRADE), None));
-        let compact = compact_state(self.storage()).map_err(unstartable)?;
+        let compact = compact_state(self.storage()).map_err(startup_error)?;
         if Some(floor) > compact.scheduled.max(compact.finished) && floor > 0 {
             let mut buffer = [0; etcd::Revision::BYTES_MAX];
             let row = etcd::Revision { main: floor, sub: 0, tombstone: false };
@@ -370,9 +374,9 @@ impl Target {
         table: Table,
         rows: BTreeMap<Bytes, Bytes>,
     ) -> Result<(), CopyError> {
-        let there = self.storage().rows(table).map_err(ImportError::from)?;
-        let gone = there.into_iter().filter(|(key, _)| !rows.contains_key(key));
-        commit.rows.extend(gone.map(|(key, _)| (table, key, None)));
+        let stored_rows = self.storage().rows(table).map_err(ImportError::from)?;
+        let deleted = stored_rows.into_iter().filter(|(key, _)| !rows.contains_key(key));
+        commit.rows.extend(deleted.map(|(key, _)| (table, key, None)));
         commit.rows.extend(rows.into_iter().map(|(key, value)| (table, key, Some(value))));
         Ok(())
     }
@@ -400,7 +404,7 @@ fn next_revision(last: Revision, main: i64) -> Result<Revision, AttemptError> {
     }
 }
 
-fn unstartable(error: impl Into<etched_datadir::error::StartError>) -> CopyError {
+fn startup_error(error: impl Into<etched_datadir::error::StartError>) -> CopyError {
     RestoreError::Unstartable(Box::new(error.into())).into()
 }
 

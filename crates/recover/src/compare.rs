@@ -63,20 +63,21 @@ pub enum Incomparable {
 /// # Panics
 /// If there is no directory.
 pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
-    let pairs = || (1..directories.len()).flat_map(|two| (0..two).map(move |one| (one, two)));
-    for (one, two) in pairs() {
-        let first = &directories[one];
-        let second = &directories[two];
+    let pairs =
+        || (1..directories.len()).flat_map(|right| (0..right).map(move |left| (left, right)));
+    for (left, right) in pairs() {
+        let first = &directories[left];
+        let second = &directories[right];
         if first.cluster_id != second.cluster_id {
-            return Err(Incomparable::Clusters(one, two));
+            return Err(Incomparable::Clusters(left, right));
         }
         if !share_history(first, second) {
-            return Err(Incomparable::Histories(one, two));
+            return Err(Incomparable::Histories(left, right));
         }
     }
     // On a tie, pick the first directory.
     let newest = directories.iter().rev().max_by_key(|directory| directory.last);
-    let newest = newest.expect("there is a directory");
+    let newest = newest.expect("at least one directory is compared");
     let is_corrupt = |position: usize| {
         directories[position].is_outvoted
             || newest.alarms.contains(&Alarm::Corrupt(directories[position].member_id))
@@ -84,21 +85,21 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
     let best = (0..directories.len())
         .rev()
         .max_by_key(|position| (!is_corrupt(*position), directories[*position].last));
-    let best = best.expect("there is a directory");
+    let best = best.expect("at least one directory is compared");
     // A skipped directory with a longer log counts as missing, because it may hold writes that no other directory
     // contains.
-    let has_no_more = |other: &&Directory| other.last <= directories[best].last;
+    let is_not_ahead = |other: &&Directory| other.last <= directories[best].last;
     let (missing, may_miss_writes) =
-        missing_voters(&directories[best], directories.iter().filter(has_no_more));
+        missing_voters(&directories[best], directories.iter().filter(is_not_ahead));
     let may_miss_writes = may_miss_writes
         || newest.committed_revision(newest.last.index - newest.committed)
             > directories[best].revision;
-    let same =
-        pairs().filter(|(one, two)| directories[*one].member_id == directories[*two].member_id);
-    let notes = same.map(|(one, two)| Note::SameMember(one, two));
-    let passed_over =
+    let same_member = pairs()
+        .filter(|(left, right)| directories[*left].member_id == directories[*right].member_id);
+    let notes = same_member.map(|(left, right)| Note::SameMember(left, right));
+    let skipped =
         (0..directories.len()).filter(|position| is_corrupt(*position) && !is_corrupt(best));
-    let notes = notes.chain(remarks(best, directories)).chain(passed_over.map(Note::Corrupt));
+    let notes = notes.chain(directory_notes(best, directories)).chain(skipped.map(Note::Corrupt));
     let notes = notes.chain(newest.alarms.iter().copied().map(Note::Alarm)).collect();
     let committed = directories.iter().map(|target| committed(target, directories)).collect();
     Ok(Comparison { best, committed, missing, may_miss_writes, notes })
@@ -106,20 +107,21 @@ pub fn compare(directories: &[Directory]) -> Result<Comparison, Incomparable> {
 
 /// Returns whether two logs can belong to the same cluster. The cluster ID is not enough, because a restored cluster
 /// may reuse it.
-fn share_history(one: &Directory, two: &Directory) -> bool {
-    let common = one.committed.min(two.committed);
-    if let (Some(one), Some(two)) = (one.terms.at(common), two.terms.at(common))
-        && one != two
+fn share_history(left: &Directory, right: &Directory) -> bool {
+    let common = left.committed.min(right.committed);
+    if let (Some(left), Some(right)) = (left.terms.at(common), right.terms.at(common))
+        && left != right
     {
         return false;
     }
     // The more advanced log must contain all entries that are committed in the less advanced log.
-    let (behind, ahead) = if one.last <= two.last { (one, two) } else { (two, one) };
+    let (behind, ahead) = if left.last <= right.last { (left, right) } else { (right, left) };
     if behind.committed > ahead.last.index {
         return false;
     }
     // No entry raises the revision by more than one.
-    let (earlier, later) = if one.store.0 <= two.store.0 { (one, two) } else { (two, one) };
+    let (earlier, later) =
+        if left.store.0 <= right.store.0 { (left, right) } else { (right, left) };
     let entries = i64::try_from(later.store.0 - earlier.store.0).unwrap_or(i64::MAX);
     (0..=entries).contains(&(later.store.1 - earlier.store.1))
 }
@@ -127,12 +129,12 @@ fn share_history(one: &Directory, two: &Directory) -> bool {
 /// Returns the index up to which a log is known to be committed, either from its hard state or because it matches a
 /// committed entry of another log.
 fn committed(target: &Directory, directories: &[Directory]) -> u64 {
-    let proven = directories.iter().map(|other| {
+    let committed_indexes = directories.iter().map(|other| {
         let index = other.committed.min(target.last.index);
         let term = target.terms.at(index);
         if term.is_some() && term == other.terms.at(index) { index } else { 0 }
     });
-    proven.max().unwrap_or_default().max(target.committed)
+    committed_indexes.max().unwrap_or_default().max(target.committed)
 }
 
 /// Returns the voters whose directories were not provided, and whether those voters could have committed entries on
@@ -146,13 +148,13 @@ fn missing_voters<'d>(
         .map(|directory| directory.member_id)
         .collect();
     let missing = |voters: &BTreeSet<u64>| voters - &present;
-    let are_enough = |voters: &&BTreeSet<u64>| missing(voters).len() > voters.len() / 2;
-    let enough = best.voters.iter().rfind(are_enough);
-    let now = best.voters.last().expect("there are voters at the end of the log");
-    (missing(enough.unwrap_or(now)).into_iter().collect(), enough.is_some())
+    let is_majority_missing = |voters: &&BTreeSet<u64>| missing(voters).len() > voters.len() / 2;
+    let incomplete_voters = best.voters.iter().rfind(is_majority_missing);
+    let now = best.voters.last().expect("the log has at least one voter configuration");
+    (missing(incomplete_voters.unwrap_or(now)).into_iter().collect(), incomplete_voters.is_some())
 }
 
-fn remarks(best: usize, directories: &[Directory]) -> impl Iterator<Item = Note> {
+fn directory_notes(best: usize, directories: &[Directory]) -> impl Iterator<Item = Note> {
     let chosen = &directories[best];
     let others = directories
         .iter()
@@ -220,13 +222,14 @@ mod tests {
     #[test]
     fn the_later_term_wins_over_more_entries() {
         let stale = member(1, &[1, 1, 1, 1, 1], 2);
-        let found = compare(&[stale, member(2, &[1, 1, 2], 2)]).expect("one cluster");
+        let found = compare(&[stale, member(2, &[1, 1, 2], 2)])
+            .expect("the directories belong to one cluster");
         assert_eq!(found.best, 1);
         assert_eq!(found.notes, [Note::NeverCommitted(0)], "revision 6 is above 4");
         let longer = compare(&[member(1, &[1, 1], 2), member(2, &[1, 1, 1], 2)]);
-        assert_eq!(longer.expect("one cluster").best, 1);
+        assert_eq!(longer.expect("the directories belong to one cluster").best, 1);
         let equal = compare(&[member(1, &[1, 1], 2), member(2, &[1, 1], 1)]);
-        assert_eq!(equal.expect("one cluster").best, 0);
+        assert_eq!(equal.expect("the directories belong to one cluster").best, 0);
     }
 
     #[test]
@@ -234,40 +237,52 @@ mod tests {
         let alarm = Alarm::Corrupt(1);
         let corrupt = Directory { alarms: vec![alarm], ..member(1, &[1, 1, 1], 3) };
         // The healthy member does not even have the entry that raised the alarm.
-        let found = compare(&[corrupt.clone(), member(2, &[1, 1], 2)]).expect("one cluster");
+        let found = compare(&[corrupt.clone(), member(2, &[1, 1], 2)])
+            .expect("the directories belong to one cluster");
         assert_eq!((found.best, found.may_miss_writes), (1, true));
         assert_eq!(found.notes, [Note::Corrupt(0), Note::Alarm(alarm)]);
         let equal = Directory { member_id: 2, ..corrupt.clone() };
-        let found = compare(&[corrupt.clone(), equal]).expect("one cluster");
+        let found =
+            compare(&[corrupt.clone(), equal]).expect("the directories belong to one cluster");
         assert_eq!((found.best, found.may_miss_writes), (1, false));
-        assert_eq!(compare(&[corrupt]).expect("one cluster").notes, [Note::Alarm(alarm)]);
+        assert_eq!(
+            compare(&[corrupt]).expect("the directories belong to one cluster").notes,
+            [Note::Alarm(alarm)]
+        );
     }
 
     #[test]
     fn another_log_proves_only_entries_that_both_have() {
         let directories =
             [member(1, &[1, 1, 1, 1, 1], 2), member(2, &[1, 1, 1, 2], 4), member(3, &[1, 1, 1], 1)];
-        let found = compare(&directories).expect("one cluster");
+        let found = compare(&directories).expect("the directories belong to one cluster");
         // Entry 4 of the first log has a different term, and nothing is known about its entry 3.
         assert_eq!(found.committed, [2, 4, 3]);
     }
 
     #[test]
     fn writes_are_missing_only_if_the_missing_voters_are_a_majority() {
-        let one = member(1, &[1, 1], 2);
-        let alone = compare(std::slice::from_ref(&one)).expect("one cluster");
-        assert_eq!((alone.missing, alone.may_miss_writes), (vec![2, 3], true));
-        let two = compare(&[one.clone(), member(2, &[1, 1], 2)]).expect("one cluster");
-        assert_eq!((two.missing, two.may_miss_writes), (vec![3], false));
-        let cut = Directory { is_log_truncated: true, ..member(2, &[1, 1], 2) };
-        assert!(compare(&[one.clone(), cut]).expect("one cluster").may_miss_writes);
+        let first = member(1, &[1, 1], 2);
+        let single =
+            compare(std::slice::from_ref(&first)).expect("the directories belong to one cluster");
+        assert_eq!((single.missing, single.may_miss_writes), (vec![2, 3], true));
+        let two_of_three = compare(&[first.clone(), member(2, &[1, 1], 2)])
+            .expect("the directories belong to one cluster");
+        assert_eq!((two_of_three.missing, two_of_three.may_miss_writes), (vec![3], false));
+        let truncated = Directory { is_log_truncated: true, ..member(2, &[1, 1], 2) };
+        assert!(
+            compare(&[first.clone(), truncated])
+                .expect("the directories belong to one cluster")
+                .may_miss_writes
+        );
         // In a cluster of four voters, the two missing voters cannot commit anything.
-        let of_four = Directory { voters: vec![[1, 2, 3, 4].into()], ..one.clone() };
-        let four = compare(&[of_four.clone(), member(2, &[1, 1], 2)]).expect("one cluster");
-        assert!(!four.may_miss_writes);
+        let four_voters = Directory { voters: vec![[1, 2, 3, 4].into()], ..first.clone() };
+        let two_of_four = compare(&[four_voters.clone(), member(2, &[1, 1], 2)])
+            .expect("the directories belong to one cluster");
+        assert!(!two_of_four.may_miss_writes);
         // The removal of two voters may not have been committed.
-        let removed = Directory { voters: vec![[1, 3, 4].into(), [1].into()], ..one };
-        let found = compare(&[removed]).expect("one cluster");
+        let removed = Directory { voters: vec![[1, 3, 4].into(), [1].into()], ..first };
+        let found = compare(&[removed]).expect("the directories belong to one cluster");
         assert_eq!((found.missing, found.may_miss_writes), (vec![3, 4], true));
     }
 
@@ -295,7 +310,8 @@ mod tests {
     fn a_directory_that_was_written_later_is_mentioned() {
         let late = SystemTime::UNIX_EPOCH + 2 * WRITTEN_LATER;
         let later = Directory { modified_at: Some(late), ..member(2, &[1, 1], 2) };
-        let found = compare(&[member(1, &[1, 1, 1], 2), later]).expect("one cluster");
+        let found = compare(&[member(1, &[1, 1, 1], 2), later])
+            .expect("the directories belong to one cluster");
         assert_eq!(found.notes, [Note::WrittenLater(1)]);
     }
 }

@@ -233,8 +233,8 @@ impl OpenDirectory {
         let software = self.file.software();
         let Self { applied, log, replayed, .. } = self;
         let paths = Paths::below(path, None);
-        let own = replayed.cluster.members.get(&log.member_id);
-        let standing = match own {
+        let own_member = replayed.cluster.members.get(&log.member_id);
+        let standing = match own_member {
             Some(member) if member.is_learner => MemberRole::Learner,
             Some(_) => MemberRole::Voter,
             None if replayed.cluster.removed.contains(&log.member_id) => MemberRole::Removed,
@@ -339,12 +339,12 @@ pub fn recover(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<i64, RecoverError> {
     let plan = &plan.with_checked_wal_dir()?;
-    let place = |path: &Path| resolved(path).map_err(io_error("open", path));
-    for given in directories {
-        let old = place(&given.path)?;
+    let resolve = |path: &Path| resolved(path).map_err(io_error("open", path));
+    for source in directories {
+        let old = resolve(&source.path)?;
         for new in [Some(&plan.data_dir), plan.wal_dir.as_ref()].into_iter().flatten() {
-            if place(new)?.starts_with(&old) {
-                return Err(RecoverError::Overlap(given.path.clone()));
+            if resolve(new)?.starts_with(&old) {
+                return Err(RecoverError::Overlap(source.path.clone()));
             }
         }
     }
@@ -354,12 +354,12 @@ pub fn recover(
         return Err(RecoverError::Changed);
     }
     // Drop CORRUPT alarms of other members, whose data is not part of the new cluster.
-    let is_of_other = |id| directory.has_log && id != 0 && id != directory.member_id;
-    let ended = opened.replayed.alarms.iter();
-    let ended = ended.filter(
-        |(_, alarm)| matches!(Alarm::from_proto(alarm), Some(Alarm::Corrupt(id)) if is_of_other(id)),
+    let is_other_member = |id| directory.has_log && id != 0 && id != directory.member_id;
+    let cleared_alarms = opened.replayed.alarms.iter();
+    let cleared_alarms = cleared_alarms.filter(
+        |(_, alarm)| matches!(Alarm::from_proto(alarm), Some(Alarm::Corrupt(id)) if is_other_member(id)),
     );
-    let ended_alarms = ended.map(|(row, _)| row.clone()).collect();
+    let ended_alarms = cleared_alarms.map(|(row, _)| row.clone()).collect();
     let contents = Contents { file: &opened.file, changes: &opened.replayed.changes, ended_alarms };
     restore::restore_contents(plan, &contents, progress)?;
     Ok(opened.replayed.revision.saturating_add_unsigned(plan.bump_revision.unwrap_or_default()))

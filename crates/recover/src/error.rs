@@ -12,7 +12,7 @@ use etched_wal::Error as LogError;
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The directory is locked.
-    #[error("a server still uses it: stop that server first")]
+    #[error("it is in use by a server: stop that server first")]
     InUse,
     /// The directory is empty.
     #[error("it is empty")]
@@ -57,7 +57,7 @@ pub enum ReadError {
         term: u64,
     },
     /// The WAL metadata cannot be decoded.
-    #[error("its write-ahead log does not name its member")]
+    #[error("its write-ahead log contains no member ID")]
     Metadata,
     /// etcd's database is damaged.
     #[error("member/snap/db: {0}")]

@@ -98,7 +98,7 @@ fn last_write(dir: &Path) -> Result<Option<SystemTime>, ReadError> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Terms {
     /// The first index and the term of each run of entries with the same term.
-    begins: Vec<(u64, u64)>,
+    term_starts: Vec<(u64, u64)>,
     /// The last index.
     pub(crate) last: u64,
 }
@@ -106,18 +106,18 @@ pub(crate) struct Terms {
 impl Terms {
     /// `first` is the index and term before the first entry.
     pub(crate) fn new(first: (u64, u64), entries: &[Entry]) -> Self {
-        let mut begins = vec![first];
+        let mut term_starts = vec![first];
         for entry in entries {
-            if begins.last().is_some_and(|(_, term)| *term != entry.term) {
-                begins.push((entry.index, entry.term));
+            if term_starts.last().is_some_and(|(_, term)| *term != entry.term) {
+                term_starts.push((entry.index, entry.term));
             }
         }
-        Self { begins, last: entries.last().map_or(first.0, |entry| entry.index) }
+        Self { term_starts, last: entries.last().map_or(first.0, |entry| entry.index) }
     }
 
     /// Returns the term of the entry at `index`, or `None` if the log does not contain that entry.
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
-        let found = self.begins.iter().rev().find(|(first, _)| *first <= index);
+        let found = self.term_starts.iter().rev().find(|(first, _)| *first <= index);
         found.filter(|_| index <= self.last).map(|(_, term)| *term)
     }
 }

@@ -30,8 +30,8 @@ const DIRECT_SETTINGS: [&str; 6] = [
     "use_dualstack_endpoint",
     "ec2_metadata_service_endpoint",
 ];
-const NO_SCHEME_HINT: &str = "; the endpoint has no scheme, so https:// was used: write http:// before it if the \
-                              object store has no TLS";
+const NO_SCHEME_HINT: &str = "; the endpoint has no scheme, so https:// was used: prefix it with http:// if the \
+                              object store does not use TLS";
 
 /// Adds the profile's settings to `env`. Also returns a hint to append to errors.
 pub(super) fn s3(
@@ -48,10 +48,12 @@ pub(super) fn s3(
     let mut options = ClientOptions::new();
     let mut hint = "";
     if let Some(path) = env.get("AWS_CA_BUNDLE") {
-        let wrong = |reason: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE: {path}: {reason}");
-        let text = std::fs::read(path).map_err(|error| wrong(&error))?;
+        let bundle_error =
+            |reason: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE: {path}: {reason}");
+        let text = std::fs::read(path).map_err(|error| bundle_error(&error))?;
         let certificates = Certificate::from_pem_bundle(&text).ok().filter(|all| !all.is_empty());
-        let certificates = certificates.ok_or_else(|| wrong(&"it has no certificate"))?;
+        let certificates =
+            certificates.ok_or_else(|| bundle_error(&"the file contains no certificate"))?;
         options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
     }
     let endpoints = S3_ENDPOINTS.map(|name| env.remove_entry(name));
@@ -67,7 +69,7 @@ pub(super) fn s3(
     }
     // A bucket with Object Lock rejects objects without a checksum. The AWS tools use this setting to omit checksums.
     let checksums = env.get("AWS_REQUEST_CHECKSUM_CALCULATION");
-    if !checksums.is_some_and(|when| when.eq_ignore_ascii_case("when_required")) {
+    if !checksums.is_some_and(|mode| mode.eq_ignore_ascii_case("when_required")) {
         env.entry("AWS_CHECKSUM_ALGORITHM".to_owned()).or_insert("sha256".to_owned());
     }
     for name in ["AWS_REGION", "AWS_DEFAULT_REGION"] {
@@ -157,10 +159,10 @@ fn check_credentials(env: &Variables) -> Result<(), String> {
         ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", None),
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI", Some("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")),
     ];
-    let is_on =
+    let is_enabled =
         |name: &str| env.get(name).is_some_and(|value| !value.eq_ignore_ascii_case("false"));
-    match sources.into_iter().find(|(name, _)| is_on(name)) {
-        Some((name, Some(needed))) if !env.contains_key(needed) => Err(format!("{name} needs {needed}")),
+    match sources.into_iter().find(|(name, _)| is_enabled(name)) {
+        Some((name, Some(required))) if !env.contains_key(required) => Err(format!("{name} needs {required}")),
         None if is_true(env, "AWS_EC2_METADATA_DISABLED") => {
             Err("AWS_EC2_METADATA_DISABLED is set, and neither a variable nor the profile has credentials".to_owned())
         }
@@ -189,16 +191,16 @@ fn choose_host(env: &mut Variables, bucket: &str, mut is_virtual: bool) {
     const VIRTUAL: &str = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST";
     let region = region(env);
     let fips = if is_true(env, "AWS_USE_FIPS_ENDPOINT") { "-fips" } else { "" };
-    let dual = if is_true(env, "AWS_USE_DUALSTACK_ENDPOINT") { ".dualstack" } else { "" };
-    let china = domain_suffix(region);
+    let dual_stack = if is_true(env, "AWS_USE_DUALSTACK_ENDPOINT") { ".dualstack" } else { "" };
+    let domain = domain_suffix(region);
     let mut endpoint = match env.get("AWS_ENDPOINT") {
         // If the user has chosen the addressing style, the endpoint is used as given.
         Some(_) if env.contains_key(VIRTUAL) => return,
-        Some(given) => given.clone(),
-        None if [fips, dual, china] == [""; 3] => return,
+        Some(configured) => configured.clone(),
+        None if [fips, dual_stack, domain] == [""; 3] => return,
         None => {
             is_virtual |= !fips.is_empty() || is_true(env, VIRTUAL);
-            format!("https://s3{fips}{dual}.{region}.amazonaws.com{china}")
+            format!("https://s3{fips}{dual_stack}.{region}.amazonaws.com{domain}")
         }
     };
     is_virtual &= Url::parse(&endpoint).is_ok_and(|url| url.domain().is_some());

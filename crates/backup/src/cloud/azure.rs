@@ -58,7 +58,7 @@ pub(super) fn azure(mut env: Variables, url: &str) -> Result<MicrosoftAzureBuild
 /// identity.
 fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), String> {
     use AzureConfigKey as Key;
-    let has = |key: Key| builder.get_config_value(&key).is_some_and(|value| value != "false");
+    let is_set = |key: Key| builder.get_config_value(&key).is_some_and(|value| value != "false");
     let others = [
         Key::AccessKey,
         Key::SasKey,
@@ -68,11 +68,13 @@ fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), S
         Key::SkipSignature,
         Key::CredentialType,
     ];
-    let has_proof = has(Key::ClientSecret) || has(Key::FederatedTokenFile);
-    if others.into_iter().any(has) || (has_proof && has(Key::ClientId) && has(Key::AuthorityId)) {
+    let has_client_credential = is_set(Key::ClientSecret) || is_set(Key::FederatedTokenFile);
+    if others.into_iter().any(is_set)
+        || (has_client_credential && is_set(Key::ClientId) && is_set(Key::AuthorityId))
+    {
         return Ok(());
     }
-    if has_proof {
+    if has_client_credential {
         return Err(
             "a client secret or a federated token needs AZURE_CLIENT_ID and AZURE_TENANT_ID"
                 .to_owned(),
@@ -85,15 +87,17 @@ fn check_login(env: &Variables, builder: &MicrosoftAzureBuilder) -> Result<(), S
         Some(name) => {
             Err(format!("{name} is not supported: set AZURE_CLIENT_SECRET or AZURE_STORAGE_KEY"))
         }
-        None if has(Key::ClientId) => Ok(()),
+        None if is_set(Key::ClientId) => Ok(()),
         None => check_file(env),
     }
 }
 
 /// Rejects credentials for this account that exist only in the Azure CLI's config file.
 fn check_file(env: &Variables) -> Result<(), String> {
-    let usual = env.get("HOME").map(|home| format!("{home}/.azure"));
-    let Some(directory) = env.get("AZURE_CONFIG_DIR").or(usual.as_ref()) else { return Ok(()) };
+    let default_dir = env.get("HOME").map(|home| format!("{home}/.azure"));
+    let Some(directory) = env.get("AZURE_CONFIG_DIR").or(default_dir.as_ref()) else {
+        return Ok(());
+    };
     let path = format!("{directory}/config");
     let storage =
         read_file(path.as_ref()).unwrap_or_default().remove("storage").unwrap_or_default();
@@ -102,7 +106,7 @@ fn check_file(env: &Variables) -> Result<(), String> {
         .and_then(|text| parse_connection_string(text).ok())
         .unwrap_or_default();
     let account = connection.get("accountname").or(storage.get("account"));
-    if account.zip(env.get(ACCOUNT)).is_some_and(|(one, other)| one != other) {
+    if account.zip(env.get(ACCOUNT)).is_some_and(|(left, right)| left != right) {
         return Ok(());
     }
     match ["connection_string", "key", "sas_token"]
@@ -128,11 +132,11 @@ fn account_from_endpoint(endpoint: &str) -> Option<String> {
 /// Translates the connection string and the Azure CLI variables into `object_store` variables.
 fn apply_connection_string(env: &mut Variables) -> Result<(), String> {
     let fields = parse_connection_string(&env.remove(CONNECTION_STRING).unwrap_or_default())?;
-    for (variable, usual, field) in NAMES {
-        let given = env.get_key_value(variable).or(env.get_key_value(usual));
-        let value = match (given, fields.get(field)) {
-            (Some((name, one)), Some(other))
-                if one.trim_matches(['/', '?']) != other.trim_matches(['/', '?']) =>
+    for (variable, standard_name, field) in NAMES {
+        let configured = env.get_key_value(variable).or(env.get_key_value(standard_name));
+        let value = match (configured, fields.get(field)) {
+            (Some((name, left)), Some(other))
+                if left.trim_matches(['/', '?']) != other.trim_matches(['/', '?']) =>
             {
                 return Err(format!(
                     "{name} contradicts {CONNECTION_STRING}: set only one of them"
@@ -163,9 +167,9 @@ fn parse_connection_string(connection: &str) -> Result<Variables, String> {
             .split_once('=')
             .map(|(name, value)| (name.trim().to_lowercase(), value.trim().to_owned()));
         // The error does not quote the field, because it may contain a secret key.
-        field.filter(is_known).ok_or_else(|| {
-            format!("{CONNECTION_STRING}: its field number {number} is not supported")
-        })
+        field
+            .filter(is_known)
+            .ok_or_else(|| format!("{CONNECTION_STRING}: field {number} is not supported"))
     };
     (1..)
         .zip(connection.split(';'))

@@ -86,11 +86,11 @@ pub(crate) fn open(
 
 fn check_google(env: &Variables) -> Result<(), String> {
     // `object_store` looks for gcloud's credentials file only in the default directory.
-    let usual = env.get("HOME").map(|home| Path::new(home).join(".config/gcloud"));
+    let default_dir = env.get("HOME").map(|home| Path::new(home).join(".config/gcloud"));
     if let Some(directory) = env
         .get("CLOUDSDK_CONFIG")
         .map(Path::new)
-        .filter(|directory| Some(*directory) != usual.as_deref())
+        .filter(|directory| Some(*directory) != default_dir.as_deref())
         && let login = directory.join("application_default_credentials.json")
         && login.exists()
         && !env.keys().any(|name| {
@@ -104,9 +104,9 @@ fn check_google(env: &Variables) -> Result<(), String> {
     }
     match UNSUPPORTED_GOOGLE_VARIABLES
         .iter()
-        .find(|(name, instead)| env.contains_key(*name) && !env.contains_key(*instead))
+        .find(|(name, replacement)| env.contains_key(*name) && !env.contains_key(*replacement))
     {
-        Some((name, instead)) => Err(format!("{name} is not supported: set {instead}")),
+        Some((name, replacement)) => Err(format!("{name} is not supported: set {replacement}")),
         None => Ok(()),
     }
 }

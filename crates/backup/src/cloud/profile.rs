@@ -67,12 +67,13 @@ pub(super) fn read_file(path: &Path) -> Result<Sections, String> {
         return Ok(Sections::new());
     };
     if file.len() > FILE_BYTES_MAX {
-        return Err("it is too large".to_owned());
+        return Err("the file is too large".to_owned());
     }
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
     // Do not quote the line, which may contain a secret.
-    parse_sections(&String::from_utf8_lossy(&bytes))
-        .map_err(|line| format!("line {line} is neither a [section] nor a setting in one"))
+    parse_sections(&String::from_utf8_lossy(&bytes)).map_err(|line| {
+        format!("line {line} is neither a [section] nor a setting inside a section")
+    })
 }
 
 /// On failure, returns the number of the malformed line.
@@ -81,9 +82,9 @@ fn parse_sections(text: &str) -> Result<Sections, usize> {
     let mut title = None;
     // The name and indentation of the last setting without a value, which is the parent of any nested settings.
     let mut parent: Option<(String, usize)> = None;
-    for (number, whole) in (1usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
-        let line = whole.trim();
-        let indent = whole.len() - whole.trim_start().len();
+    for (number, raw_line) in (1usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        let line = raw_line.trim();
+        let indent = raw_line.len() - raw_line.trim_start().len();
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }

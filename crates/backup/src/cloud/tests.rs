@@ -38,8 +38,9 @@ fn a_setting_that_cannot_work_is_named() {
         ("AWS_CA_BUNDLE", "missing.pem"),
         ("AWS_PROFILE", "missing"),
     ] {
-        let said = s3_option(&[(name, value), ("AWS_ACCESS_KEY_ID", "a")], "region").unwrap_err();
-        assert!(said.starts_with(name), "{said}");
+        let message =
+            s3_option(&[(name, value), ("AWS_ACCESS_KEY_ID", "a")], "region").unwrap_err();
+        assert!(message.starts_with(name), "{message}");
     }
     assert!(azure(env(&[]), "az://c").unwrap_err().contains("AZURE_STORAGE_ACCOUNT"));
 }
@@ -131,15 +132,15 @@ fn a_profile_chooses_the_host() {
 
 #[test]
 fn the_host_of_sts_in_china_has_that_domain() {
-    let china = "https://sts.cn-north-1.amazonaws.com.cn";
+    let china_endpoint = "https://sts.cn-north-1.amazonaws.com.cn";
     for (variable, endpoint) in [
-        (("AWS_ACCESS_KEY_ID", "a"), china),
-        (("AWS_ENDPOINT_URL_S3", "http://127.0.0.1"), china),
+        (("AWS_ACCESS_KEY_ID", "a"), china_endpoint),
+        (("AWS_ENDPOINT_URL_S3", "http://127.0.0.1"), china_endpoint),
         (("AWS_ENDPOINT_URL_STS", "https://127.0.0.1"), "https://127.0.0.1"),
         (("AWS_REGION", "eu-west-1"), ""),
     ] {
-        let chosen = with_file("[default]\nregion=cn-north-1", &[variable], "endpoint_url_sts");
-        assert_eq!(chosen.unwrap(), endpoint);
+        let resolved = with_file("[default]\nregion=cn-north-1", &[variable], "endpoint_url_sts");
+        assert_eq!(resolved.unwrap(), endpoint);
     }
 }
 
@@ -162,16 +163,16 @@ fn the_role_of_the_machine_replaces_no_other_login() {
         ("services = s", "[services s]"),
         ("endpoint_url http://s3", "line 2"),
     ] {
-        let said = with_file(&format!("[default]\n{text}"), &[], "region").unwrap_err();
-        assert!(said.contains(cause), "{said}");
+        let message = with_file(&format!("[default]\n{text}"), &[], "region").unwrap_err();
+        assert!(message.contains(cause), "{message}");
     }
     for name in ["AWS_EC2_METADATA_DISABLED", "AWS_CONTAINER_CREDENTIALS_FULL_URI"] {
         assert!(with_file("", &[(name, "true")], "region").unwrap_err().starts_with(name));
     }
     with_file("[default]\nsso_session = a", &[("AWS_ACCESS_KEY_ID", "a")], "region").unwrap();
-    let own = [("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://127.0.0.1:1/")];
+    let variables = [("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://127.0.0.1:1/")];
     assert_eq!(
-        with_file("[profile b]\nsso_session = a", &own, "metadata_endpoint").unwrap(),
+        with_file("[profile b]\nsso_session = a", &variables, "metadata_endpoint").unwrap(),
         "http://127.0.0.1:1"
     );
 }
@@ -196,28 +197,28 @@ fn a_connection_string_is_used_as_a_whole_or_refused() {
         );
     }
     for text in ["AccountName=two", "BlobEndpont=http://a", "secret=="] {
-        let said =
+        let message =
             azure(env(&[(NAME, text), ("AZURE_STORAGE_ACCOUNT", "one")]), "az://c").unwrap_err();
-        assert!(said.contains(NAME) && !said.contains("secret"), "{said}");
+        assert!(message.contains(NAME) && !message.contains("secret"), "{message}");
     }
 }
 
 #[test]
 fn another_place_or_login_for_googles_tools_is_not_ignored() {
-    for (name, instead) in UNSUPPORTED_GOOGLE_VARIABLES {
+    for (name, replacement) in UNSUPPORTED_GOOGLE_VARIABLES {
         assert!(check_google(&env(&[(name, "a")])).unwrap_err().starts_with(name));
-        check_google(&env(&[(name, "a"), (instead, "a")])).unwrap();
+        check_google(&env(&[(name, "a"), (replacement, "a")])).unwrap();
     }
 }
 
 #[test]
 fn a_profile_inherits_from_the_section_default_and_its_path_has_no_variables() {
-    for (own, region) in [("", "eu-1"), ("region = eu-2", "eu-2")] {
-        let text = format!("[DEFAULT]\nregion = eu-1\n[default]\n{own}");
+    for (profile_line, region) in [("", "eu-1"), ("region = eu-2", "eu-2")] {
+        let text = format!("[DEFAULT]\nregion = eu-1\n[default]\n{profile_line}");
         assert_eq!(with_file(&text, &[], "region").unwrap(), region);
     }
-    let said = with_file("", &[("AWS_CONFIG_FILE", "$HOME/aws")], "region").unwrap_err();
-    assert!(said.contains("$HOME/aws: variables"), "{said}");
+    let message = with_file("", &[("AWS_CONFIG_FILE", "$HOME/aws")], "region").unwrap_err();
+    assert!(message.contains("$HOME/aws: variables"), "{message}");
 }
 
 #[test]
@@ -234,12 +235,12 @@ fn a_login_in_a_file_of_azure_or_google_is_not_replaced_by_that_of_the_machine()
     assert_eq!(refusals(&env), [None, None]);
     std::fs::write(directory.path().join("config"), "[storage]\nsas_token = sig=x").unwrap();
     std::fs::write(directory.path().join("application_default_credentials.json"), "{}").unwrap();
-    for (said, instead) in refusals(&env)
+    for (message, replacement) in refusals(&env)
         .into_iter()
         .zip(["AZURE_STORAGE_SAS_TOKEN", "GOOGLE_APPLICATION_CREDENTIALS"])
     {
-        assert!(said.unwrap().contains(instead));
-        env.insert(instead.to_owned(), "x".to_owned());
+        assert!(message.unwrap().contains(replacement));
+        env.insert(replacement.to_owned(), "x".to_owned());
     }
     assert_eq!(refusals(&env), [None, None]);
 }

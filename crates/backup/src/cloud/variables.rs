@@ -16,23 +16,25 @@ pub(super) fn settings<'e, K: std::str::FromStr>(
     env: &'e Variables,
     prefix: &'e str,
 ) -> Result<impl Iterator<Item = (K, &'e String)>, String> {
-    let mut known = Vec::new();
+    let mut recognised = Vec::new();
     for (name, value) in env.iter().filter(|(name, _)| name.starts_with(prefix)) {
         let Ok(key) = name.to_lowercase().parse() else { continue };
         // Most values are sent in a header. Only a certificate has several lines.
         if value.contains(char::is_control) && !name.ends_with("CERTIFICATE") {
             return Err(format!("{name} contains a line break or another control character"));
         }
-        known.push((key, value));
+        recognised.push((key, value));
     }
-    Ok(known.into_iter())
+    Ok(recognised.into_iter())
 }
 
 /// Refuses a value that cannot be a part of a host name.
 pub(super) fn check_name(env: &Variables, name: &str) -> Result<(), String> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     match env.get(name) {
-        Some(value) if !value.chars().all(is_plain) => Err(format!("{name} cannot be {value:?}")),
+        Some(value) if !value.chars().all(is_plain) => {
+            Err(format!("{name} has the invalid value {value:?}"))
+        }
         _ => Ok(()),
     }
 }

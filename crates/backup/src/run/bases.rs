@@ -96,17 +96,17 @@ impl BaseScheduler {
         self.not_before = None;
     }
 
-    /// Requests a new base, either after the usual pause or, with `at_once`, immediately.
-    pub(super) fn request(&mut self, at_once: bool) {
+    /// Requests a new base, either after the usual pause or, with `immediately`, immediately.
+    pub(super) fn request(&mut self, immediately: bool) {
         self.triggers.requests += 1;
-        self.not_before = self.not_before.filter(|_| !at_once);
+        self.not_before = self.not_before.filter(|_| !immediately);
     }
 
     /// Returns whether a base is due, and if so marks it as running.
     pub(super) fn try_start(&mut self, now: Millis) -> bool {
-        let may_begin =
+        let can_start =
             self.running.is_none() && self.not_before.is_none_or(|time| time <= Instant::now());
-        let is_due = may_begin
+        let is_due = can_start
             && self.last.as_ref().is_none_or(|last| {
                 self.triggers != self.handled
                     || self.changed_bytes > last.bytes.max(CHANGED_BYTES_MIN)
@@ -121,14 +121,14 @@ impl BaseScheduler {
 
     /// Records the result of the base that [`try_start`](Self::try_start) started. `None` means that it failed.
     pub(super) fn finish(&mut self, stored: Option<StoredBase>) {
-        let Some((began, changed, reasons)) = self.running.take() else { return };
+        let Some((started_at, changed, reasons)) = self.running.take() else { return };
         let pause = match stored {
             Some(stored) => {
                 self.last = Some(stored);
                 self.handled = reasons;
                 self.changed_bytes -= changed;
                 self.failures = 0;
-                let pause = PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR);
+                let pause = PAUSE_MIN.max(started_at.elapsed() * PAUSE_FACTOR);
                 // Skip the pause if a gap occurred while this base was being stored.
                 self.revision().map_or(Duration::ZERO, |_| pause)
             }
@@ -155,19 +155,22 @@ pub(super) async fn store_base(
     fingerprint: Option<Fingerprint>,
 ) -> Result<StoredBase, (RunError, Option<Error>)> {
     let connect = async {
-        let (session, began) = cluster.connect().await?;
-        let is_other = match &last_change {
+        let (session, initial) = cluster.connect().await?;
+        let is_other_history = match &last_change {
             Some(change) => session.contradicts(change).await?,
             None => false,
         };
-        if is_other || began.cluster_id != timeline.cluster {
-            return Err(ClusterError::Unavailable("another cluster has answered".to_owned()).into());
+        if is_other_history || initial.cluster_id != timeline.cluster {
+            return Err(ClusterError::Unavailable(
+                "the response came from a different cluster".to_owned(),
+            )
+            .into());
         }
-        Ok((session, began, BaseWriter::new(repository, timeline).map_err(Error::from)?))
+        Ok((session, initial, BaseWriter::new(repository, timeline).map_err(Error::from)?))
     };
-    let (session, began, mut writer) = connect.await.map_err(|error| (error, None))?;
+    let (session, initial, mut writer) = connect.await.map_err(|error| (error, None))?;
     writer.set_fingerprint(fingerprint);
-    match write_snapshot(&mut writer, &session, &began).await {
+    match write_snapshot(&mut writer, &session, &initial).await {
         Ok(stored) => Ok(stored),
         // Discard the parts, or each failed attempt would use more space on a disk that is already full.
         Err(error) => Err((error, writer.discard().await.err())),
@@ -177,13 +180,13 @@ pub(super) async fn store_base(
 async fn write_snapshot(
     writer: &mut BaseWriter,
     session: &Session,
-    began: &Observation,
+    initial: &Observation,
 ) -> Result<StoredBase, RunError> {
     let mut parts = session.snapshot().await?;
     while let Some(part) = parts.message().await.map_err(ClusterError::from)? {
         writer.write(&part.blob).await?;
     }
-    let base = writer.finish(began.revision, began.time).await?;
+    let base = writer.finish(initial.revision, initial.time).await?;
     Ok(StoredBase { base, bytes: writer.stored_bytes(), auth: writer.auth() })
 }
 

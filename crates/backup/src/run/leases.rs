@@ -19,7 +19,7 @@ const CACHE_TTL: Duration = Duration::from_secs(30);
 /// Caches the granted TTLs of leases while a timeline is written.
 #[derive(Default)]
 pub(super) struct LeaseTtlCache {
-    known: HashMap<i64, i64>,
+    ttls: HashMap<i64, i64>,
     known_since: Option<Instant>,
     /// Leases of stored changes whose TTL lookup got no response. A later piece must include their TTLs.
     pub(super) pending: BTreeSet<i64>,
@@ -29,24 +29,24 @@ impl LeaseTtlCache {
     /// Looks up the TTLs of the leases in the buffered changes, and adds them to `writer`.
     pub(super) async fn add(&mut self, writer: &mut Writer, session: &Session) {
         if self.known_since.is_none_or(|since| since.elapsed() > CACHE_TTL) {
-            self.known.clear();
+            self.ttls.clear();
             self.known_since = Some(Instant::now());
         }
-        let mut wanted = std::mem::take(&mut self.pending);
-        wanted.extend(writer.unknown_leases());
+        let mut requested = std::mem::take(&mut self.pending);
+        requested.extend(writer.unknown_leases());
         let unknown: Vec<i64> =
-            wanted.iter().copied().filter(|id| !self.known.contains_key(id)).collect();
+            requested.iter().copied().filter(|id| !self.ttls.contains_key(id)).collect();
         let requests =
             unknown.into_iter().map(|id| async move { (id, session.granted_ttl(id).await) });
         let mut responses = stream::iter(requests).buffer_unordered(IN_FLIGHT_MAX);
-        let learn = async {
+        let collect_ttls = async {
             while let Some((id, ttl)) = responses.next().await {
-                self.known.extend(ttl.ok().map(|ttl| (id, ttl)));
+                self.ttls.extend(ttl.ok().map(|ttl| (id, ttl)));
             }
         };
-        let _ = timeout(RESPONSE_TIMEOUT, learn).await;
-        for id in wanted {
-            match self.known.get(&id) {
+        let _ = timeout(RESPONSE_TIMEOUT, collect_ttls).await;
+        for id in requested {
+            match self.ttls.get(&id) {
                 Some(&ttl) => writer.add_lease(id, ttl),
                 None => drop(self.pending.insert(id)),
             }

@@ -10,7 +10,7 @@ use axum::routing::get;
 use etched_exposition::Family;
 use tokio::net::TcpListener;
 
-use super::writing::ActiveTimeline;
+use super::active_timeline::ActiveTimeline;
 use crate::names::now;
 
 const METRICS_TYPE: &str = "text/plain; version=0.0.4";
@@ -20,8 +20,8 @@ const METRICS_TYPE: &str = "text/plain; version=0.0.4";
 pub(super) struct Metric(AtomicI64);
 
 impl Metric {
-    pub(super) fn add(&self, more: i64) {
-        self.0.fetch_add(more, Ordering::Relaxed);
+    pub(super) fn add(&self, delta: i64) {
+        self.0.fetch_add(delta, Ordering::Relaxed);
     }
 
     fn set(&self, value: i64) {
@@ -48,10 +48,10 @@ pub(super) struct Metrics {
 
 impl Metrics {
     /// Updates the progress gauges from the active timeline.
-    pub(super) fn update(&self, writing: &ActiveTimeline) {
-        if !writing.writer.has_changes() && writing.bases.revision().is_some() {
-            self.stored_until.set(writing.writer.until());
-            self.revision.set(writing.writer.end().main - 1);
+    pub(super) fn update(&self, active: &ActiveTimeline) {
+        if !active.writer.has_changes() && active.bases.revision().is_some() {
+            self.stored_until.set(active.writer.until());
+            self.revision.set(active.writer.end().main - 1);
         }
     }
 
@@ -114,10 +114,11 @@ impl Metrics {
 }
 
 /// Serves `/metrics` in the background.
-pub(super) async fn serve(address: &str, figures: Arc<Metrics>) -> io::Result<()> {
+pub(super) async fn serve(address: &str, shared_metrics: Arc<Metrics>) -> io::Result<()> {
     let listener = TcpListener::bind(address).await?;
-    figures.started.set(now());
-    let metrics = get(move || async move { ([(CONTENT_TYPE, METRICS_TYPE)], figures.render()) });
+    shared_metrics.started.set(now());
+    let metrics =
+        get(move || async move { ([(CONTENT_TYPE, METRICS_TYPE)], shared_metrics.render()) });
     let router = Router::new().route("/metrics", metrics);
     tokio::spawn(async move { axum::serve(listener, router).await });
     Ok(())

@@ -28,21 +28,21 @@ use crate::names::now;
 use crate::prune::Retention;
 use crate::repository::Repository;
 
+mod active_timeline;
 mod bases;
 pub(crate) mod cluster;
 mod leases;
 mod metrics;
 mod open;
-mod small;
+mod small_pieces;
 mod tasks;
-mod writing;
 
+use active_timeline::ActiveTimeline;
 use bases::store_base;
 use cluster::{Cluster, ClusterError, Observation, Position, Session, Watch, WatchBatch};
 use metrics::Metrics;
 use open::{Continuity, Reporter, TimelineEnd};
 use tasks::{TaskResult, Tasks};
-use writing::ActiveTimeline;
 
 /// The interval for polling the cluster's revision, and the minimum interval between two pieces.
 const TICK: Duration = Duration::from_secs(1);
@@ -85,11 +85,11 @@ pub enum RunError {
     Cluster(#[from] ClusterError),
     #[error(transparent)]
     Backup(#[from] Error),
-    #[error("the last changes are not stored: {0}")]
+    #[error("the last changes could not be stored: {0}")]
     Unsaved(String),
     #[error("cannot listen on {0}: {1}")]
     Listen(String, io::Error),
-    #[error("cannot begin: {0}")]
+    #[error("cannot set up the async runtime or its signal handlers: {0}")]
     Runtime(io::Error),
 }
 
@@ -101,7 +101,7 @@ pub enum RunError {
 pub fn run(settings: &Settings, log: &mut dyn FnMut(&str)) -> Result<(), RunError> {
     // A backup contains all of the cluster's secrets.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let ran = block_on(async {
+    let result = block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(RunError::Runtime)?;
         let mut terminate = signal(SignalKind::terminate()).map_err(RunError::Runtime)?;
         let mut running = BackupRunner::new(settings, log)?;
@@ -111,17 +111,17 @@ pub fn run(settings: &Settings, log: &mut dyn FnMut(&str)) -> Result<(), RunErro
             listening.map_err(|error| RunError::Listen(address.to_owned(), error))?;
         }
         // Every step is cancel safe: changes are either in the writer or will be delivered by the next watch.
-        let ended = tokio::select! {
-            ended = running.run() => ended,
+        let outcome = tokio::select! {
+            outcome = running.run() => outcome,
             _ = interrupt.recv() => Ok(()),
             _ = terminate.recv() => Ok(()),
         };
-        ended.and(running.shutdown().await)?;
+        outcome.and(running.shutdown().await)?;
         running.store_end_note().await;
         running.store_final_auth().await;
         Ok(())
     });
-    ran.map_err(RunError::Runtime)?
+    result.map_err(RunError::Runtime)?
 }
 
 /// Runs a future that reads or writes a backup.
@@ -142,7 +142,7 @@ struct BackupRunner<'t> {
     base_signal: Signal,
     clock: ClockStepDetector,
     /// The timeline that is being written, or `None` until the cluster first responds.
-    writing: Option<ActiveTimeline>,
+    active: Option<ActiveTimeline>,
     /// The last connection.
     session: Option<Session>,
     tasks: Tasks,
@@ -181,23 +181,23 @@ impl<'t> BackupRunner<'t> {
         let cluster = Arc::new(Cluster::new(&settings.access)?);
         let repository = Repository::open(&settings.repository, true)?
             .with_encryption(settings.encryption.clone());
-        let figures = Arc::new(Metrics::default());
+        let metrics = Arc::new(Metrics::default());
         Ok(Self {
             tasks: Tasks::new(
                 Arc::clone(&cluster),
                 repository.clone(),
-                Arc::clone(&figures),
+                Arc::clone(&metrics),
                 settings.retention,
             ),
             cluster,
             repository,
-            metrics: figures,
+            metrics,
             log,
             // Leave some slack, because pieces are stored on ticks, which are not exact.
             interval: settings.interval.saturating_sub(TICK * 3 / 4),
             base_signal: signal(SignalKind::user_defined1()).map_err(RunError::Runtime)?,
             clock: ClockStepDetector::new(),
-            writing: None,
+            active: None,
             session: None,
             last_contact: None,
             was_logged_out: false,
@@ -210,14 +210,14 @@ impl<'t> BackupRunner<'t> {
         let mut backoff = BACKOFF_MIN;
         let mut tls_failures = 0;
         loop {
-            let began = Instant::now();
-            let followed = self.follow().await;
+            let started_at = Instant::now();
+            let result = self.follow().await;
             self.was_logged_out =
-                matches!(followed, Err(RunError::Cluster(ClusterError::Unauthenticated(_))));
-            let Err(error) = followed else { continue };
+                matches!(result, Err(RunError::Cluster(ClusterError::Unauthenticated(_))));
+            let Err(error) = result else { continue };
             match error {
                 RunError::Cluster(error) => match self.cluster.map_auth_error(error) {
-                    ClusterError::Tls(reason) if self.writing.is_none() => {
+                    ClusterError::Tls(reason) if self.active.is_none() => {
                         tls_failures += 1;
                         if tls_failures == TLS_FAILURES_MAX {
                             return Err(ClusterError::Tls(reason).into());
@@ -231,26 +231,26 @@ impl<'t> BackupRunner<'t> {
                     ClusterError::Compacted(oldest) => self.on_gap(oldest),
                     error => return Err(error.into()),
                 },
-                RunError::Backup(Error::Gap { got, .. }) => self.on_gap(got),
-                RunError::Backup(error @ Error::Storage { .. }) if self.writing.is_some() => {
+                RunError::Backup(Error::Gap { actual, .. }) => self.on_gap(actual),
+                RunError::Backup(error @ Error::Storage { .. }) if self.active.is_some() => {
                     self.on_storage_error(&error);
                 }
                 error => return Err(error),
             }
             self.store_collected().await;
             self.store_end_note().await;
-            let was_long = began.elapsed() > BACKOFF_MAX;
-            backoff = if was_long { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
+            let ran_long = started_at.elapsed() > BACKOFF_MAX;
+            backoff = if ran_long { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
             sleep(backoff).await;
         }
     }
 
     /// Stores the buffered changes after a connection ends. If the cluster is lost, they may be its final changes.
     async fn store_collected(&mut self) {
-        let writing = self.writing.as_mut().filter(|writing| writing.writer.has_changes());
-        let Some(writing) = writing else { return };
-        match writing.store().await {
-            Ok(()) => self.metrics.update(writing),
+        let active = self.active.as_mut().filter(|active| active.writer.has_changes());
+        let Some(active) = active else { return };
+        match active.store().await {
+            Ok(()) => self.metrics.update(active),
             Err(error) => self.on_storage_error(&error),
         }
     }
@@ -258,9 +258,9 @@ impl<'t> BackupRunner<'t> {
     /// Writes a `Stored` note, which records the range of stored revisions. A failure only increments the error metric,
     /// because restores do not need the note.
     async fn store_end_note(&mut self) {
-        let Some(writing) = &mut self.writing else { return };
+        let Some(active) = &mut self.active else { return };
         if !matches!(
-            timeout(SHUTDOWN_TIMEOUT, writing.store_end_note(&self.repository)).await,
+            timeout(SHUTDOWN_TIMEOUT, active.store_end_note(&self.repository)).await,
             Ok(Ok(()))
         ) {
             self.metrics.errors.add(1);
@@ -269,15 +269,15 @@ impl<'t> BackupRunner<'t> {
 
     /// Stores the last piece.
     async fn shutdown(&mut self) -> Result<(), RunError> {
-        let (Some(writing), Some(session)) = (&mut self.writing, &self.session) else {
+        let (Some(active), Some(session)) = (&mut self.active, &self.session) else {
             return Ok(());
         };
-        let reason = match timeout(SHUTDOWN_TIMEOUT, writing.save_now(session)).await {
+        let reason = match timeout(SHUTDOWN_TIMEOUT, active.save_now(session)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("{} does not answer", self.repository.name()),
         };
-        if writing.writer.has_changes() {
+        if active.writer.has_changes() {
             return Err(RunError::Unsaved(reason));
         }
         (self.log)(&reason);
@@ -286,21 +286,21 @@ impl<'t> BackupRunner<'t> {
 
     /// Stores a change of users or roles that was made shortly before the exit.
     async fn store_final_auth(&mut self) {
-        let (Some(writing), Some(session), Some(_)) =
-            (&mut self.writing, &self.session, self.last_contact)
+        let (Some(active), Some(session), Some(_)) =
+            (&mut self.active, &self.session, self.last_contact)
         else {
             return;
         };
         self.tasks.abort();
         let stored = async {
-            writing.add_state(session.state(&writing.state).await?).await?;
-            if writing.bases.has_stale_auth() {
-                let change = writing.writer.last_change.clone();
-                let fingerprint = writing.writer.fingerprint.clone();
+            active.add_state(session.state(&active.state).await?).await?;
+            if active.bases.has_stale_auth() {
+                let change = active.writer.last_change.clone();
+                let fingerprint = active.writer.fingerprint.clone();
                 let base = store_base(
                     &self.cluster,
                     self.repository.clone(),
-                    writing.timeline,
+                    active.timeline,
                     change,
                     fingerprint,
                 );
@@ -311,24 +311,24 @@ impl<'t> BackupRunner<'t> {
         let reason = match timeout(SHUTDOWN_TIMEOUT, stored).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "it takes too long".to_owned(),
+            Err(_) => "the operation timed out".to_owned(),
         };
-        (self.log)(&format!("the last changes of users and roles may not be stored: {reason}"));
+        (self.log)(&format!("the last changes to users and roles may not be stored: {reason}"));
     }
 
     /// Connects and backs up the cluster's changes until an error occurs or the system clock steps.
     async fn follow(&mut self) -> Result<(), RunError> {
-        let mut following = self.connect().await?;
+        let mut watch_session = self.connect().await?;
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let is_full = self.writing().writer.is_full();
+            let is_full = self.active().writer.is_full();
             let event = tokio::select! {
-                response = following.watch.next(), if !is_full => Event::Response(response?),
+                response = watch_session.watch.next(), if !is_full => Event::Response(response?),
                 due = tick.tick() => Event::Tick(due),
-                Some(position) = following.positions.join_next() => Event::Position(flatten_join_result(position)?),
-                Some(state) = following.states.join_next() => Event::State(flatten_join_result(state)?),
-                Some(done) = self.tasks.next() => Event::Done(done?),
+                Some(position) = watch_session.positions.join_next() => Event::Position(flatten_join_result(position)?),
+                Some(state) = watch_session.states.join_next() => Event::State(flatten_join_result(state)?),
+                Some(result) = self.tasks.next() => Event::Done(result?),
                 _ = self.base_signal.recv() => Event::BaseSignal,
             };
             // After a clock step, discard the response and reconnect, because it may carry a timestamp from before the
@@ -337,19 +337,22 @@ impl<'t> BackupRunner<'t> {
                 return Ok(());
             }
             let due = if let Event::Tick(due) = &event { Some(*due) } else { None };
-            self.handle(event, &mut following).await?;
+            self.handle(event, &mut watch_session).await?;
             if due.is_some_and(|due| due.elapsed() > TICK / 2) {
                 // Delay the next tick, so that the watch is read between two pieces even if the repository is slow.
                 tick.reset_after(TICK / 2);
             }
-            let writing = self.writing.as_ref().expect("it has begun");
-            self.metrics.update(writing);
-            if writing.writer.is_full() {
+            let active = self.active.as_ref().expect("a timeline is open");
+            self.metrics.update(active);
+            if active.writer.is_full() {
                 // The watch is not being read at the moment.
-                following.idle_ticks = 0;
-            } else if following.idle_ticks > SILENT_TICKS_MAX {
-                return Err(ClusterError::Unavailable("the watch is silent".to_owned()).into());
-            } else if writing.is_lagging() {
+                watch_session.idle_ticks = 0;
+            } else if watch_session.idle_ticks > SILENT_TICKS_MAX {
+                return Err(ClusterError::Unavailable(
+                    "the watch has stopped responding".to_owned(),
+                )
+                .into());
+            } else if active.is_lagging() {
                 return Err(ClusterError::Unavailable(
                     "the member that serves the watch is lagging".to_owned(),
                 )
@@ -358,68 +361,73 @@ impl<'t> BackupRunner<'t> {
         }
     }
 
-    fn writing(&mut self) -> &mut ActiveTimeline {
-        self.writing.as_mut().expect("it has begun")
+    fn active(&mut self) -> &mut ActiveTimeline {
+        self.active.as_mut().expect("a timeline is open")
     }
 
-    async fn handle(&mut self, event: Event, following: &mut WatchSession) -> Result<(), RunError> {
-        let writing = self.writing.as_mut().expect("it has begun");
+    async fn handle(
+        &mut self,
+        event: Event,
+        watch_session: &mut WatchSession,
+    ) -> Result<(), RunError> {
+        let active = self.active.as_mut().expect("a timeline is open");
         match event {
             Event::Response(response) => {
-                following.idle_ticks = 0;
-                if writing.writer.is_late(now()) {
-                    writing.writer.await_revision(following.session.revision().await?, now());
+                watch_session.idle_ticks = 0;
+                if active.writer.is_late(now()) {
+                    active.writer.await_revision(watch_session.session.revision().await?, now());
                 }
-                writing.add(response)?;
-                if writing.writer.is_full() {
-                    self.save(&following.session).await;
+                active.add(response)?;
+                if active.writer.is_full() {
+                    self.save(&watch_session.session).await;
                 }
             }
             Event::Tick(_) => {
-                following.idle_ticks += 1;
-                following.send_due_requests(writing);
-                self.tasks.start(writing);
-                self.save(&following.session).await;
+                watch_session.idle_ticks += 1;
+                watch_session.send_due_requests(active);
+                self.tasks.start(active);
+                self.save(&watch_session.session).await;
             }
             Event::Position(position) => {
                 self.last_contact = Some(Instant::now());
-                writing.add_position(position);
+                active.add_position(position);
                 // The watched member may lag, so a progress notification can be trusted only once the cluster's
                 // revision is known.
-                following.watch.request_progress();
+                watch_session.watch.request_progress();
             }
-            Event::State(state) => writing.add_state(state).await?,
-            Event::Done(done) => self.tasks.finish(done, writing, self.log)?,
-            Event::BaseSignal => writing.bases.request(true),
+            Event::State(state) => active.add_state(state).await?,
+            Event::Done(result) => self.tasks.finish(result, active, self.log)?,
+            Event::BaseSignal => active.bases.request(true),
         }
         Ok(())
     }
 
     async fn connect(&mut self) -> Result<WatchSession, RunError> {
-        let seen = self.last_contact.take();
+        let last_contact = self.last_contact.take();
         self.check_clock_step();
-        let (session, began) = self.cluster.connect().await?;
-        let was_away = seen.is_none_or(|seen| seen.elapsed() > DISCONNECTED_MAX);
-        self.select_timeline(&session, &began, was_away).await?;
+        let (session, initial) = self.cluster.connect().await?;
+        let was_disconnected =
+            last_contact.is_none_or(|last_contact| last_contact.elapsed() > DISCONNECTED_MAX);
+        self.select_timeline(&session, &initial, was_disconnected).await?;
         self.session = Some(session.clone());
         self.last_contact = Some(Instant::now());
-        let writing = self.writing.as_mut().expect("it has begun");
-        if std::mem::take(&mut writing.has_clock_step) {
-            writing.writer.set_clock(began.time);
-            self.tasks.on_clock_step(writing);
+        let active = self.active.as_mut().expect("a timeline is open");
+        if std::mem::take(&mut active.has_clock_step) {
+            active.writer.set_clock(initial.time);
+            self.tasks.on_clock_step(active);
         }
-        writing.load_key_hashes(&session).await?;
+        active.load_key_hashes(&session).await?;
         // Missing key hashes indicate a gap. Record it now, because a base may be stored before the watch reports the
         // gap. A failure is only counted, so that a full disk cannot prevent `prune` from starting.
-        if writing.key_hashes.is_none()
-            && writing.store_skipped_note(&self.repository, &began).await.is_err()
+        if active.key_hashes.is_none()
+            && active.store_skipped_note(&self.repository, &initial).await.is_err()
         {
             self.metrics.errors.add(1);
         }
-        let first = writing.begin_watch(&session, &began).await?;
+        let first = active.begin_watch(&session, &initial).await?;
         let watch = self.cluster.dial_for_stream(&session).await?.watch(first).await?;
         if !std::mem::take(&mut self.cluster_error).is_empty() {
-            (self.log)("the cluster answers again");
+            (self.log)("the cluster is responding again");
         }
         let (positions, states) = Default::default();
         Ok(WatchSession {
@@ -437,43 +445,44 @@ impl<'t> BackupRunner<'t> {
         &mut self,
         session: &Session,
         now: &Observation,
-        was_away: bool,
+        was_disconnected: bool,
     ) -> Result<(), RunError> {
-        if let Some(writing) = &mut self.writing {
-            if was_away {
+        if let Some(active) = &mut self.active {
+            if was_disconnected {
                 // Request a new base, because a fingerprint does not cover passwords or old values.
-                writing.bases.request(false);
+                active.bases.request(false);
             }
-            writing.store().await?;
+            active.store().await?;
             // Keep the key hashes if only the token has expired. That can happen every few minutes, and does not
             // justify reading all keys again.
-            let kept = writing.key_hashes.take().filter(|_| self.was_logged_out && !was_away);
+            let key_hashes =
+                active.key_hashes.take().filter(|_| self.was_logged_out && !was_disconnected);
             let end = TimelineEnd {
-                revision: writing.end(),
-                raft_term: writing.raft_term,
-                last_change: writing.writer.last_change.as_ref(),
-                fingerprint: writing.writer.fingerprint.as_ref().filter(|_| kept.is_none()),
+                revision: active.end(),
+                raft_term: active.raft_term,
+                last_change: active.writer.last_change.as_ref(),
+                fingerprint: active.writer.fingerprint.as_ref().filter(|_| key_hashes.is_none()),
             };
-            if now.cluster_id == writing.timeline.cluster
+            if now.cluster_id == active.timeline.cluster
                 && let Continuity::Continues(sample) = end.compare(session, now).await?
             {
-                writing.key_hashes = sample.or(kept);
-                writing.resume_after_gap(&self.repository, now).await?;
+                active.key_hashes = sample.or(key_hashes);
+                active.resume_after_gap(&self.repository, now).await?;
                 return Ok(());
             }
-            writing.bases.finish(None);
+            active.bases.finish(None);
         }
         self.tasks.abort();
         let mut report = Reporter { log: self.log, damages: 0 };
-        let writing = open::open(&self.repository, session, now, &mut report).await?;
+        let active = open::open(&self.repository, session, now, &mut report).await?;
         self.metrics.losses.add(report.damages);
-        let end = writing.writer.end().main - 1;
+        let end = active.writer.end().main - 1;
         let cluster = now.cluster_id;
-        let timeline = writing.timeline;
+        let timeline = active.timeline;
         (self.log)(&format!(
             "backing up cluster {cluster:x} after revision {end}, in timeline {timeline}"
         ));
-        self.writing = Some(writing);
+        self.active = Some(active);
         Ok(())
     }
 
@@ -483,7 +492,7 @@ impl<'t> BackupRunner<'t> {
             self.cluster.client.fail_over();
         }
         if reason != self.cluster_error {
-            (self.log)(&format!("the cluster does not answer, trying again: {reason}"));
+            (self.log)(&format!("the cluster is not responding, retrying: {reason}"));
             self.cluster_error = reason;
         }
     }
@@ -497,37 +506,37 @@ impl<'t> BackupRunner<'t> {
             "the clock was set {direction} by {seconds} s; the times before or after this are wrong"
         ));
         self.metrics.clock_steps.add(1);
-        if let Some(writing) = &mut self.writing {
-            writing.has_clock_step = true;
+        if let Some(active) = &mut self.active {
+            active.has_clock_step = true;
         }
         true
     }
 
     /// Records and logs a gap: the cluster has compacted the revisions before `oldest`.
     fn on_gap(&mut self, oldest: i64) {
-        let Some(writing) = &mut self.writing else { return };
-        let first = writing.writer.end().main;
+        let Some(active) = &mut self.active else { return };
+        let first = active.writer.end().main;
         let last = oldest - 1;
-        writing.has_gap = true;
+        active.has_gap = true;
         self.metrics.gaps.add(1);
         if first > last {
             return (self.log)(
-                "the cluster has compacted the last revision of the backup. A new base follows",
+                "the cluster has compacted the last revision of the backup. Taking a new base",
             );
         }
         (self.log)(&format!(
             "revisions {first} to {last} are missing: the cluster compacted them before they were backed up. \
-             A new base follows"
+             Taking a new base"
         ));
     }
 
     /// Stores the buffered changes if a piece is due. On failure, they stay in the writer.
     async fn save(&mut self, session: &Session) {
         let interval = self.interval;
-        match self.writing().save(session, interval).await {
+        match self.active().save(session, interval).await {
             Ok(true) if !self.storage_error.is_empty() => {
                 self.storage_error.clear();
-                (self.log)("the backup can be stored again");
+                (self.log)("the backup location is writable again");
             }
             Ok(_) => {}
             Err(error) => self.on_storage_error(&error),
@@ -547,29 +556,31 @@ impl<'t> BackupRunner<'t> {
 
 impl WatchSession {
     /// Sends the requests that are due.
-    fn send_due_requests(&mut self, writing: &ActiveTimeline) {
+    fn send_due_requests(&mut self, active: &ActiveTimeline) {
         if self.positions.is_empty() {
             let session = self.session.clone();
-            let floor = writing.writer.floor();
-            let end = writing.end();
+            let floor = active.writer.floor();
+            let end = active.end();
             self.positions.spawn(async move {
                 let position = session.position(floor).await?;
                 // Check for a lower revision, because a proxy may keep its connections open while the cluster behind it
                 // is replaced.
                 if position.revision + 1 < end.main {
                     return Err(ClusterError::Unavailable(
-                        "it has gone back to an earlier revision".to_owned(),
+                        "the cluster has reverted to an earlier revision".to_owned(),
                     ));
                 }
                 Ok(position)
             });
         }
         if self.states.is_empty()
-            && self.state_requested_at.is_none_or(|asked| asked.elapsed() >= STATE_INTERVAL)
+            && self
+                .state_requested_at
+                .is_none_or(|requested_at| requested_at.elapsed() >= STATE_INTERVAL)
         {
             self.state_requested_at = Some(Instant::now());
             let session = self.session.clone();
-            let last = writing.state.clone();
+            let last = active.state.clone();
             self.states.spawn(async move { session.state(&last).await });
         }
     }
@@ -577,9 +588,9 @@ impl WatchSession {
 
 /// Unwraps the result of a task spawned by [`WatchSession::send_due_requests`].
 fn flatten_join_result<T>(
-    joined: Result<Result<T, ClusterError>, tokio::task::JoinError>,
+    join_result: Result<Result<T, ClusterError>, tokio::task::JoinError>,
 ) -> Result<T, RunError> {
-    match joined.map_err(|error| RunError::Runtime(error.into()))? {
+    match join_result.map_err(|error| RunError::Runtime(error.into()))? {
         // Treat a refusal as transient. For example, a user may have been removed between two requests.
         Err(ClusterError::Refused(reason)) => Err(ClusterError::Unavailable(reason).into()),
         response => Ok(response?),

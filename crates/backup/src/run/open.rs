@@ -6,10 +6,10 @@
 use etched_mvcc::Revision;
 
 use super::RunError;
+use super::active_timeline::ActiveTimeline;
 use super::bases::BaseScheduler;
 use super::cluster::{ClusterError, Observation, Session};
-use super::small::SmallPieces;
-use super::writing::ActiveTimeline;
+use super::small_pieces::SmallPieces;
 use crate::backup::Backup;
 use crate::clock::STEP_MIN;
 use crate::error::Error;
@@ -71,8 +71,8 @@ pub(super) struct Reporter<'r> {
 }
 
 impl Reporter<'_> {
-    fn warn_on_note_error(&mut self, noted: Result<(), Error>) {
-        if let Err(error) = noted {
+    fn warn_on_note_error(&mut self, result: Result<(), Error>) {
+        if let Err(error) = result {
             (self.log)(&format!("{error}; the loss of a whole timeline may not be noticed"));
         }
     }
@@ -109,18 +109,18 @@ pub(super) async fn open(
                 backup.timelines.iter().rfind(|timeline| timeline.name.cluster == name.cluster);
             check_encryption(&backup, report).await?;
             if let Some(timeline) = last {
-                if let Some(writing) = try_resume(&backup, timeline, session, now, report).await? {
+                if let Some(active) = try_resume(&backup, timeline, session, now, report).await? {
                     report.warn_on_note_error(
                         backup.record_missing_timelines(timeline.name, now.time).await,
                     );
-                    return Ok(writing);
+                    return Ok(active);
                 }
                 (report.log)(
-                    "the cluster was restored from a snapshot or replaced; a new timeline begins",
+                    "the cluster was restored from a snapshot or replaced; starting a new timeline",
                 );
             } else {
                 (report.log)(
-                    "this location contains the backup of another cluster; a new timeline begins beside it",
+                    "this location contains the backup of another cluster; starting a new timeline for this one",
                 );
             }
             name = backup.next_name(name.cluster);
@@ -179,14 +179,14 @@ async fn try_resume(
     }
     let piece_fingerprint = piece.as_ref().and_then(|piece| piece.fingerprint.as_ref());
     let base_fingerprint = base.as_ref().and_then(|(_, content)| content.fingerprint.as_ref());
-    let noted = timeline.last_noted().map(|last| Revision::start_of(last + 1));
+    let noted_end = timeline.last_noted().map(|last| Revision::start_of(last + 1));
     let end = TimelineEnd {
         // Include pieces that have no base, so that a later base cannot be combined with pieces from a different
         // history.
         revision: timeline
             .moments()
             .map(|moment| moment.end)
-            .chain(noted)
+            .chain(noted_end)
             .max()
             .unwrap_or_default(),
         raft_term: state.as_ref().map_or(0, |state| state.raft_term),
@@ -211,25 +211,25 @@ async fn try_resume(
     writer.first = timeline.bases.last().map_or(start.main, |base| base.revision + 1);
     let last_batch = piece.as_ref().and_then(|piece| piece.batches.last());
     writer.stored_time = last_batch.map_or(0, |batch| batch.time.min(until));
-    let mut writing = ActiveTimeline::new(timeline.name, writer, now);
-    writing.bases =
+    let mut active = ActiveTimeline::new(timeline.name, writer, now);
+    active.bases =
         base.map(|(base, content)| BaseScheduler::resume(base, &content)).unwrap_or_default();
     match piece {
-        Some(piece) => writing.writer.last_change = piece.last_change,
+        Some(piece) => active.writer.last_change = piece.last_change,
         // Later revisions cannot be restored across a damaged piece.
-        None => writing.bases.record_gap(),
+        None => active.bases.record_gap(),
     }
     if !repository.encryption().encrypts() {
-        writing.small = SmallPieces::from_timeline(timeline);
+        active.small = SmallPieces::from_timeline(timeline);
     }
     if has_stepped {
         let ahead = (until - now.time) / 1000;
-        (report.log)(&format!("the backup ends {ahead} s in the future: a clock was or is wrong"));
+        (report.log)(&format!("the backup ends {ahead} s in the future: check the system clock"));
     }
-    writing.state = state.unwrap_or_default();
-    writing.key_hashes = sample;
-    writing.has_clock_step = has_stepped;
-    Ok(Some(writing))
+    active.state = state.unwrap_or_default();
+    active.key_hashes = sample;
+    active.has_clock_step = has_stepped;
+    Ok(Some(active))
 }
 
 /// Returns the contents of the timeline's last piece (its newest batch of changes), or empty contents if it has no

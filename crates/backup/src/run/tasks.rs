@@ -9,10 +9,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::RunError;
+use super::active_timeline::ActiveTimeline;
 use super::bases::{StoredBase, store_base};
 use super::cluster::{Cluster, ClusterError};
 use super::metrics::Metrics;
-use super::writing::ActiveTimeline;
 use crate::backup::Backup;
 use crate::check::{CheckDepth, WriterPosition, check, check_state};
 use crate::clock::STEP_MIN;
@@ -57,14 +57,14 @@ impl Tasks {
     pub(super) fn new(
         cluster: Arc<Cluster>,
         repository: Repository,
-        figures: Arc<Metrics>,
+        metrics: Arc<Metrics>,
         keep: Option<Retention>,
     ) -> Self {
         let now = Instant::now();
         Self {
             cluster,
             repository,
-            metrics: figures,
+            metrics,
             keep,
             running: JoinSet::new(),
             next_check: Some(now),
@@ -84,20 +84,20 @@ impl Tasks {
     }
 
     /// Starts the tasks that are due.
-    pub(super) fn start(&mut self, writing: &mut ActiveTimeline) {
-        let timeline = writing.timeline;
+    pub(super) fn start(&mut self, active: &mut ActiveTimeline) {
+        let timeline = active.timeline;
         let instant = Instant::now();
         if self.next_check.is_some_and(|next| next <= instant) {
             self.next_check = Some(instant + CHECK_INTERVAL);
-            if let Some(written) = writing.written() {
+            if let Some(written) = active.written() {
                 // Do not download a base that is about to be replaced.
-                let depth = if writing.bases.is_pending() {
+                let depth = if active.bases.is_pending() {
                     CheckDepth::Names
                 } else {
                     CheckDepth::Contents
                 };
                 let repository = self.repository.clone();
-                let state = writing.state.time;
+                let state = active.state.time;
                 self.next_check = None;
                 self.running.spawn(async move {
                     TaskResult::Checked(
@@ -106,18 +106,18 @@ impl Tasks {
                 });
             }
         }
-        if writing.bases.try_start(now()) {
+        if active.bases.try_start(now()) {
             let cluster = Arc::clone(&self.cluster);
             let repository = self.repository.clone();
-            let change = writing.writer.last_change.clone();
-            let fingerprint = writing.writer.fingerprint.clone();
+            let change = active.writer.last_change.clone();
+            let fingerprint = active.writer.fingerprint.clone();
             self.running.spawn(async move {
                 TaskResult::Base(
                     store_base(&cluster, repository, timeline, change, fingerprint).await,
                 )
             });
         }
-        if let Some((level, pieces)) = writing.small.start_merge() {
+        if let Some((level, pieces)) = active.small.start_merge() {
             let repository = self.repository.clone();
             self.running.spawn(async move {
                 TaskResult::Merged(level, merge(&repository, timeline, &pieces).await)
@@ -132,13 +132,13 @@ impl Tasks {
     }
 
     /// Replaces objects with timestamps from before a clock step, which would otherwise look newer than later objects.
-    pub(super) fn on_clock_step(&mut self, writing: &mut ActiveTimeline) {
+    pub(super) fn on_clock_step(&mut self, active: &mut ActiveTimeline) {
         self.next_prune = Instant::now() + PRUNE_PAUSE;
-        writing.state = State::default();
-        writing.bases.request(false);
+        active.state = State::default();
+        active.bases.request(false);
         let repository = self.repository.clone();
-        let timeline = writing.timeline;
-        let revision = writing.writer.end().main - 1;
+        let timeline = active.timeline;
+        let revision = active.writer.end().main - 1;
         let removed = async move { remove_future(&repository, timeline, revision).await };
         self.running
             .spawn(async move { TaskResult::Pruned(removed.await.map(|()| Pruned::default())) });
@@ -148,32 +148,32 @@ impl Tasks {
     /// Fails if the cluster does not permit this user to take a snapshot.
     pub(super) fn finish(
         &mut self,
-        done: TaskResult,
-        writing: &mut ActiveTimeline,
+        result: TaskResult,
+        active: &mut ActiveTimeline,
         log: &mut dyn FnMut(&str),
     ) -> Result<(), RunError> {
-        match done {
-            TaskResult::Base(stored) => return self.finish_base(stored, writing, log),
-            TaskResult::Merged(level, Ok(merged)) => writing.small.finish_merge(level, merged),
+        match result {
+            TaskResult::Base(stored) => return self.finish_base(stored, active, log),
+            TaskResult::Merged(level, Ok(merged)) => active.small.finish_merge(level, merged),
             TaskResult::Merged(level, Err(error)) => {
-                writing.small.finish_merge(level, Vec::new());
-                self.on_failure("merge pieces", &error, writing, log);
+                active.small.finish_merge(level, Vec::new());
+                self.on_failure("merge pieces", &error, active, log);
             }
             TaskResult::Checked(checked) => {
                 self.next_check = Some(Instant::now() + CHECK_INTERVAL);
                 match checked {
                     Ok(Ok(true)) => {}
-                    Ok(Ok(false)) => writing.state = State::default(),
+                    Ok(Ok(false)) => active.state = State::default(),
                     Ok(Err(error)) => {
                         self.metrics.errors.add(1);
-                        writing.state = State::default();
-                        log(&format!("{error}. A new state follows"));
+                        active.state = State::default();
+                        log(&format!("{error}. Storing the users and roles again"));
                     }
-                    Err(error) => self.on_failure("check the backup", &error, writing, log),
+                    Err(error) => self.on_failure("check the backup", &error, active, log),
                 }
             }
             TaskResult::Pruned(Ok(Pruned { objects, bytes, .. })) if !objects.is_empty() => {
-                log(&format!("removed {} old objects with {bytes} bytes", objects.len()));
+                log(&format!("removed {} old objects totalling {bytes} bytes", objects.len()));
             }
             TaskResult::Pruned(Ok(_) | Err(Error::Empty(_))) => {}
             TaskResult::Pruned(Err(error)) => {
@@ -188,7 +188,7 @@ impl Tasks {
         &self,
         work: &str,
         error: &Error,
-        writing: &mut ActiveTimeline,
+        active: &mut ActiveTimeline,
         log: &mut dyn FnMut(&str),
     ) {
         self.metrics.errors.add(1);
@@ -201,15 +201,15 @@ impl Tasks {
             error => return log(&format!("cannot {work}, trying again later: {error}")),
         };
         self.metrics.losses.add(1);
-        writing.bases.record_gap();
-        writing.state = State::default();
-        log(&format!("{loss}. A new base follows"));
+        active.bases.record_gap();
+        active.state = State::default();
+        log(&format!("{loss}. Taking a new base"));
     }
 
     fn finish_base(
         &self,
         stored: Result<StoredBase, (RunError, Option<Error>)>,
-        writing: &mut ActiveTimeline,
+        active: &mut ActiveTimeline,
         log: &mut dyn FnMut(&str),
     ) -> Result<(), RunError> {
         let (error, leftover) = match stored {
@@ -218,11 +218,12 @@ impl Tasks {
                 let bytes = stored.bytes;
                 // From now on, checks read only the parts of this base, so the parts of other bases are evicted from
                 // the cache.
-                let own = parts_directory(writing.timeline, stored.base.id);
-                self.repository
-                    .evict_verified(|name| !name.contains("/changes/") && !name.starts_with(&own));
+                let parts_dir = parts_directory(active.timeline, stored.base.id);
+                self.repository.evict_verified(|name| {
+                    !name.contains("/changes/") && !name.starts_with(&parts_dir)
+                });
                 self.metrics.bases.add(1);
-                writing.bases.finish(Some(stored));
+                active.bases.finish(Some(stored));
                 log(&format!("stored a base at revision {revision}, {bytes} bytes"));
                 return Ok(());
             }
@@ -236,7 +237,7 @@ impl Tasks {
         }
         self.metrics.errors.add(1);
         self.cluster.client.fail_over();
-        writing.bases.finish(None);
+        active.bases.finish(None);
         log(&format!("cannot store a base, trying again: {error}"));
         if let Some(error) = leftover {
             self.metrics.errors.add(1);
@@ -256,11 +257,11 @@ async fn check_written(
     state: Millis,
 ) -> Result<Result<bool, Error>, Error> {
     let (timeline, _) = check(repository, name, depth, Some(written)).await?;
-    let is_needless = |name: &str| {
+    let is_obsolete = |name: &str| {
         let piece = name.split_once("/changes/").and_then(|(_, piece)| piece.parse::<Piece>().ok());
         piece.is_some_and(|piece| piece.end.main <= written.base || piece.start == piece.end)
     };
-    repository.evict_verified(is_needless);
+    repository.evict_verified(is_obsolete);
     if state != 0 && timeline.states.iter().all(|stored| stored.time != state) {
         return Ok(Err(Error::Missing { name: format!("the last object of {name}/states") }));
     }

@@ -10,28 +10,30 @@ use crate::merge::merge;
 use crate::{CheckDepth, Encryption, Error, KeyRange, Writer, health};
 
 #[test]
-#[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
+#[allow(deprecated, reason = "age-keygen generates X25519 keys by default")]
 fn a_writer_with_only_a_public_key_merges_its_pieces_and_leaves_a_fingerprint() {
-    let usual = age::x25519::Identity::generate();
+    let classic_identity = age::x25519::Identity::generate();
     let post_quantum = age::pq::Identity::generate();
     let pairs = [
-        (usual.to_public().to_string(), usual.to_string()),
+        (classic_identity.to_public().to_string(), classic_identity.to_string()),
         (post_quantum.to_public().to_string(), post_quantum.to_string()),
     ];
     assert!(Encryption::for_recipients(&format!("{}\n{}", pairs[0].0, pairs[1].0)).is_err());
     let cluster = Cluster::new(40);
     for (public, secret) in pairs {
         let (_directory, keyless) = directory();
-        let writing = keyless.clone().with_encryption(Encryption::for_recipients(&public).unwrap());
+        let encrypting =
+            keyless.clone().with_encryption(Encryption::for_recipients(&public).unwrap());
         let mut keys = Encryption::default();
         keys.add_identities(secret.expose_secret()).unwrap();
         let fingerprint = Fingerprint { revision: 40, digest: vec![7; 16], ..Default::default() };
         run(async {
-            write_base(&writing, &cluster, 20, 10).await.unwrap();
-            let mut writer = Writer::new(writing.clone(), NAME, Revision::start_of(21), time(20));
+            write_base(&encrypting, &cluster, 20, 10).await.unwrap();
+            let mut writer =
+                Writer::new(encrypting.clone(), NAME, Revision::start_of(21), time(20));
             writer.fingerprint = Some(fingerprint.clone());
             write_changes(&mut writer, &cluster, 40, 4).await.unwrap();
-            let merged = merge(&writing, NAME, &open(&keyless).await.1.pieces).await.unwrap();
+            let merged = merge(&encrypting, NAME, &open(&keyless).await.1.pieces).await.unwrap();
             let (backup, timeline) = open(&keyless).await;
             assert_eq!((merged.len(), &timeline.pieces), (1, &merged));
             let found = keyless.fingerprint(&format!("{NAME}/changes/{}", merged[0])).await;

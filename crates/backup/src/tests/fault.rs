@@ -17,7 +17,7 @@ use object_store::{
 pub(super) struct Killed {
     pub(super) directory: LocalFileSystem,
     /// Number of writes remaining.
-    pub(super) left: AtomicUsize,
+    pub(super) remaining_writes: AtomicUsize,
     /// Whether the failing write still stores its object, although the writer receives an error.
     pub(super) stores_last: bool,
 }
@@ -36,13 +36,13 @@ impl ObjectStore for Killed {
         object: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        let left = self.left.load(Ordering::Relaxed);
-        if left > 0 {
-            self.left.store(left - 1, Ordering::Relaxed);
+        let remaining_writes = self.remaining_writes.load(Ordering::Relaxed);
+        if remaining_writes > 0 {
+            self.remaining_writes.store(remaining_writes - 1, Ordering::Relaxed);
         }
-        if left > 1 || (left == 1 && self.stores_last) {
+        if remaining_writes > 1 || (remaining_writes == 1 && self.stores_last) {
             let put = self.directory.put_opts(at, object, options).await;
-            if left > 1 {
+            if remaining_writes > 1 {
                 return put;
             }
         }

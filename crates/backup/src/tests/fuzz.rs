@@ -82,10 +82,10 @@ fn fuzzed_pieces_have_changes_without_a_gap_or_are_refused() {
             Ok(changes) => changes,
             Err(reason) => return outcome(&reason),
         };
-        let mut mains: Vec<_> = changes.iter().map(|change| change.revision.main).collect();
-        mains.dedup();
-        assert_eq!(mains, [7, 8, 9]);
-        assert!(changes.is_sorted_by(|one, next| one.revision < next.revision));
+        let mut revisions: Vec<_> = changes.iter().map(|change| change.revision.main).collect();
+        revisions.dedup();
+        assert_eq!(revisions, [7, 8, 9]);
+        assert!(changes.is_sorted_by(|previous, next| previous.revision < next.revision));
         shape(&[changes.len(), content.leases.len(), 2])
     });
 }
@@ -122,7 +122,7 @@ fn fuzzed_names_promise_only_revisions_that_a_base_reaches() {
             }
         }
         assert!(timeline.clock_overlaps().iter().all(|(since, until)| since < until));
-        let is_whole = usize::from(timeline.last_span().is_ok());
-        shape(&[spans.len(), timeline.pieces.len(), timeline.pauses().len(), is_whole])
+        let restorable_count = usize::from(timeline.last_span().is_ok());
+        shape(&[spans.len(), timeline.pieces.len(), timeline.pauses().len(), restorable_count])
     });
 }

@@ -19,10 +19,10 @@ fn a_snapshot_without_the_revision_of_the_cluster_becomes_no_base() {
             for part in cluster.snapshot(last, floor).chunks(7000) {
                 base.write(part).await.unwrap();
             }
-            let named = base.finish(200, time(200)).await;
+            let stored_base = base.finish(200, time(200)).await;
             assert!(
-                matches!(named, Err(Error::OldSnapshot { held, .. }) if held == last),
-                "{named:?}"
+                matches!(stored_base, Err(Error::OldSnapshot { snapshot_revision, .. }) if snapshot_revision == last),
+                "{stored_base:?}"
             );
         }
         assert!(open(&repository).await.1.bases.is_empty());
@@ -38,17 +38,17 @@ fn a_followed_sample_fits_the_one_that_is_read_later_and_no_other() {
         sample.mark_complete(revision);
         sample
     };
-    let mut followed = read(&[], 1);
+    let mut incremental = read(&[], 1);
     for revision in FIRST..=120 {
         let events = cluster.events(revision);
-        followed.apply_events(&events[..1], false);
+        incremental.apply_events(&events[..1], false);
         assert!(
-            read(&cluster.keys(revision - 1), 0).matches(&followed.fingerprint()),
+            read(&cluster.keys(revision - 1), 0).matches(&incremental.fingerprint()),
             "within {revision}"
         );
-        followed.apply_events(&events[1..], true);
+        incremental.apply_events(&events[1..], true);
         let mut keys = cluster.keys(revision);
-        let fingerprint = followed.fingerprint();
+        let fingerprint = incremental.fingerprint();
         assert_eq!(fingerprint.revision, revision);
         assert!(read(&keys, revision).matches(&fingerprint), "at {revision}");
         let partial = Fingerprint { is_whole: false, ..read(&keys[..1], revision).fingerprint() };
@@ -65,27 +65,27 @@ fn a_followed_sample_fits_the_one_that_is_read_later_and_no_other() {
 fn a_time_that_the_clock_has_passed_twice_is_doubtful_and_has_the_revision_of_the_right_clock() {
     let cluster = Cluster::new(80);
     // Step the clock so that revisions 41 to 43 have the timestamps of revisions 61 to 63, or of revisions 21 to 23.
-    for (step, asked) in [(20, 62), (-20, 22)] {
+    for (step, requested_time) in [(20, 62), (-20, 22)] {
         let (_directory, repository) = directory();
         run(async {
             write_base(&repository, &cluster, 10, 1).await.unwrap();
             let mut writer =
                 Writer::new(repository.clone(), NAME, Revision::start_of(11), time(10));
             for revision in 11..=80 {
-                let wrong = if (41..=43).contains(&revision) { step } else { 0 };
+                let clock_offset = if (41..=43).contains(&revision) { step } else { 0 };
                 if [41, 44].contains(&revision) {
-                    writer.set_clock(time(revision + wrong - 1));
+                    writer.set_clock(time(revision + clock_offset - 1));
                 }
-                writer.add(cluster.events(revision), true, time(revision + wrong)).unwrap();
+                writer.add(cluster.events(revision), true, time(revision + clock_offset)).unwrap();
                 writer.save().await.unwrap();
             }
             let (backup, timeline) = open(&repository).await;
             assert_eq!(timeline.time_range(), Some((time(10), time(80))));
-            let found = backup.revision_at(time(asked) + 1).await.unwrap();
-            assert_eq!((found.revision, found.clock_overlap.is_some()), (asked, true));
-            for sure in [15, 70] {
-                let found = backup.revision_at(time(sure)).await.unwrap();
-                assert_eq!((found.revision, found.clock_overlap), (sure, None));
+            let found = backup.revision_at(time(requested_time) + 1).await.unwrap();
+            assert_eq!((found.revision, found.clock_overlap.is_some()), (requested_time, true));
+            for unambiguous_time in [15, 70] {
+                let found = backup.revision_at(time(unambiguous_time)).await.unwrap();
+                assert_eq!((found.revision, found.clock_overlap), (unambiguous_time, None));
             }
         });
     }
@@ -100,10 +100,10 @@ fn the_last_revision_before_a_gap_stays_as_long_as_the_states_of_the_days() {
         let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         write_changes(&mut writer, &cluster, 40, 6).await.unwrap();
         write_base(&repository, &cluster, 70, 60).await.unwrap();
-        for (days, stays) in [(2, true), (2, true), (1, false)] {
+        for (days, is_kept) in [(2, true), (2, true), (1, false)] {
             let keep = Retention { hours: 0, days };
             prune_at(&open(&repository).await.0, keep, false, time(100_000)).await.unwrap();
-            assert_eq!(open(&repository).await.1.newest_base(40).is_ok(), stays, "{days} days");
+            assert_eq!(open(&repository).await.1.newest_base(40).is_ok(), is_kept, "{days} days");
         }
     });
 }

@@ -96,7 +96,7 @@ fn at(revision: i64) -> Millis {
 
 /// Creates two timelines, with revisions 10 to 19 and 20 to 29. Each timeline has two bases, and one piece per
 /// revision.
-async fn ten_days() -> (TempDir, Repository) {
+async fn ten_day_backup() -> (TempDir, Repository) {
     let (directory, repository) = directory();
     let cluster = Cluster::new(30);
     for (name, first) in [(NAME, 10), (NEXT, 20)] {
@@ -133,7 +133,7 @@ async fn planned(repository: &Repository, hours: u32, days: u32) -> Vec<String> 
 #[test]
 fn prune_removes_nothing_because_listings_lack_something() {
     run(async {
-        let (directory, repository) = ten_days().await;
+        let (directory, repository) = ten_day_backup().await;
         let mut patterns =
             ["/bases/", "/base", "/changes/", "/notes/", "/snapshots/"].map(str::to_owned).to_vec();
         for timeline in open(&repository).await.0.timelines {
@@ -146,11 +146,11 @@ fn prune_removes_nothing_because_listings_lack_something() {
             assert!(!old.is_empty());
             for hidden in &patterns {
                 let directory = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
-                let hiding = Repository::new(
+                let truncating = Repository::new(
                     "hiding",
                     Arc::new(Hiding { directory, hidden: hidden.clone() }),
                 );
-                for name in planned(&hiding, hours, days).await {
+                for name in planned(&truncating, hours, days).await {
                     assert!(
                         old.contains(&name),
                         "{hours} hours, {days} days, without {hidden}: {name}"
@@ -164,7 +164,7 @@ fn prune_removes_nothing_because_listings_lack_something() {
 #[test]
 fn parts_without_a_base_go_when_they_are_incomplete_or_too_old() {
     run(async {
-        let (directory, repository) = ten_days().await;
+        let (directory, repository) = ten_day_backup().await;
         let base = open(&repository).await.0.timelines[0].bases[0];
         let part = format!("{NAME}/snapshots/{:08x}/000000.zst", base.id);
         for kind in ["bases", "notes"] {
@@ -183,7 +183,7 @@ fn parts_without_a_base_go_when_they_are_incomplete_or_too_old() {
 #[test]
 fn a_check_tells_what_was_pruned_since_its_listing_from_what_was_lost() {
     run(async {
-        let (directory, repository) = ten_days().await;
+        let (directory, repository) = ten_day_backup().await;
         let (backup, _) = open(&repository).await;
         for (days, expected) in
             [(30, [Some(10), Some(19), Some(20), Some(29)]), (0, [None, None, None, Some(29)])]
@@ -219,15 +219,17 @@ fn a_base_that_was_stored_despite_an_error_keeps_its_parts() {
     for stores_last in [false, true] {
         let (directory, repository) = directory();
         let directory = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
-        let killed =
-            Repository::new("killed", Arc::new(Killed { directory, left: 2.into(), stores_last }));
+        let killed = Repository::new(
+            "killed",
+            Arc::new(Killed { directory, remaining_writes: 2.into(), stores_last }),
+        );
         run(async {
             let mut base = BaseWriter::new(killed, NAME).unwrap();
             base.write(&Cluster::new(10).snapshot(10, 1)).await.unwrap();
             base.finish(10, time(10)).await.unwrap_err();
             base.discard().await.unwrap();
-            let left = repository.objects(&NAME.to_string()).await.unwrap();
-            assert_eq!(left.len(), if stores_last { 2 } else { 0 });
+            let remaining_objects = repository.objects(&NAME.to_string()).await.unwrap();
+            assert_eq!(remaining_objects.len(), if stores_last { 2 } else { 0 });
         });
     }
 }

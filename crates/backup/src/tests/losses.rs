@@ -34,7 +34,7 @@ async fn note(repository: &Repository, writer: &Writer) {
     writer.note().unwrap().renew(repository, timeline.name, &timeline.notes).await.unwrap();
 }
 
-async fn found(repository: &Repository) -> Vec<(i64, i64, GapKind)> {
+async fn detected_gaps(repository: &Repository) -> Vec<(i64, i64, GapKind)> {
     let (backup, timeline) = open(repository).await;
     let gaps = gaps(&backup, &timeline).await.unwrap();
     gaps.iter().map(|gap| (gap.first, gap.last, gap.kind)).collect()
@@ -50,20 +50,20 @@ fn lost_last_pieces_are_a_loss_also_after_the_next_writer_has_skipped_them() {
     let cluster = Cluster::new(50);
     run(async {
         write_noted(&repository, &cluster).await;
-        assert_eq!(found(&repository).await, []);
+        assert_eq!(detected_gaps(&repository).await, []);
         for piece in &objects(directory.path(), "changes")[3..] {
             remove_file(piece).unwrap();
         }
-        assert_eq!(found(&repository).await, [(24, 25, Lost)]);
+        assert_eq!(detected_gaps(&repository).await, [(24, 25, Lost)]);
         let (backup, _) = open(&repository).await;
         let status = health(&backup, CheckDepth::Names).await;
         assert!(matches!(status, Err(Error::MissingRevisions { first: 24, last: 25 })));
         assert_eq!(verify(&backup, Some(23), None).await.unwrap().hash.revision, 23);
         Note::Skipped { first: 24, last: 40 }.store(&repository, NAME).await.unwrap();
         write_base(&repository, &cluster, 40, 30).await.unwrap();
-        assert_eq!(found(&repository).await, [(24, 25, Lost), (26, 29, Skipped)]);
+        assert_eq!(detected_gaps(&repository).await, [(24, 25, Lost), (26, 29, Skipped)]);
         prune(&repository, NOTHING).await;
-        assert_eq!(found(&repository).await, [(10, 29, Pruned)]);
+        assert_eq!(detected_gaps(&repository).await, [(10, 29, Pruned)]);
         assert_eq!(open(&repository).await.1.notes.iter().find(|note| note.is_stored()), None);
     });
 }
@@ -80,11 +80,11 @@ fn lost_times_are_a_loss_until_prune_has_passed_them() {
             remove_file(&pieces[at]).unwrap();
         }
         let lost = [(21, 21, LostTimes), (24, 25, LostTimes)];
-        assert_eq!(found(&repository).await, lost);
+        assert_eq!(detected_gaps(&repository).await, lost);
         remove_file(&objects(directory.path(), "bases")[0]).unwrap();
-        assert_eq!(found(&repository).await, lost, "without the first base");
+        assert_eq!(detected_gaps(&repository).await, lost, "without the first base");
         prune(&repository, NOTHING).await;
-        assert_eq!(found(&repository).await, []);
+        assert_eq!(detected_gaps(&repository).await, []);
     });
 }
 
@@ -101,7 +101,7 @@ fn a_writer_that_is_killed_between_a_base_and_its_pieces_has_lost_nothing() {
         assert_eq!(next.note(), None);
         write_changes(&mut next, &cluster, 40, 2).await.unwrap();
         note(&repository, &next).await;
-        assert_eq!(found(&repository).await, [(26, 30, WithoutTimes)]);
+        assert_eq!(detected_gaps(&repository).await, [(26, 30, WithoutTimes)]);
         let notes = open(&repository).await.1.notes;
         assert_eq!(notes.iter().filter(|note| note.is_stored()).count(), 2, "one for each writer");
     });
@@ -123,7 +123,7 @@ fn a_writer_that_goes_on_during_the_check_has_lost_nothing() {
         assert_eq!(gaps(&backup, &listed).await.unwrap(), []);
         prune(&repository, NOTHING).await;
         assert_eq!(gaps(&backup, &listed).await.unwrap(), []);
-        assert_eq!(found(&repository).await, []);
+        assert_eq!(detected_gaps(&repository).await, []);
     });
 }
 
@@ -139,7 +139,7 @@ fn a_backup_without_notes_says_where_it_ends_and_that_the_cluster_went_on() {
             .unwrap();
         let verified = verify(&open(&repository).await.0, None, None).await.unwrap();
         assert_eq!((verified.until, verified.later_revision), (Some(time(30)), Some(33)));
-        assert_eq!(found(&repository).await, []);
+        assert_eq!(detected_gaps(&repository).await, []);
     });
 }
 
@@ -152,9 +152,9 @@ async fn write_two_timelines(repository: &Repository, next: TimelineName) {
 
 #[test]
 fn the_oldest_timeline_is_lost_until_prune_has_passed_it() {
-    let same = TimelineName { serial: 2, ..NAME };
+    let same_cluster = TimelineName { serial: 2, ..NAME };
     let other = TimelineName { cluster: 1, ..NAME };
-    for (next, part) in [(same, ""), (same, "bases"), (other, "")] {
+    for (next, part) in [(same_cluster, ""), (same_cluster, "bases"), (other, "")] {
         let (directory, repository) = directory();
         run(async {
             write_two_timelines(&repository, next).await;
@@ -196,12 +196,15 @@ fn a_lost_base_among_skipped_or_pruned_revisions_is_a_loss_until_it_is_too_old()
                 write_base(&repository, &cluster, revision, revision - 1).await.unwrap();
             }
             note.store(&repository, NAME).await.unwrap();
-            assert_eq!(found(&repository).await, [(11, 23, kind), (26, 38, kind)]);
+            assert_eq!(detected_gaps(&repository).await, [(11, 23, kind), (26, 38, kind)]);
             remove_file(&objects(directory.path(), "bases")[1]).unwrap();
             prune(&repository, Retention { hours: 1, days: 0 }).await;
-            assert_eq!(found(&repository).await, [(11, 23, kind), (24, 25, Lost), (26, 38, kind)]);
+            assert_eq!(
+                detected_gaps(&repository).await,
+                [(11, 23, kind), (24, 25, Lost), (26, 38, kind)]
+            );
             prune(&repository, NOTHING).await;
-            assert_eq!(found(&repository).await, [(9, 38, Pruned)]);
+            assert_eq!(detected_gaps(&repository).await, [(9, 38, Pruned)]);
         });
     }
 }

@@ -120,9 +120,9 @@ fn every_revision_since_the_first_base_is_restored_as_it_was() {
         for revision in (30..=200).step_by(3).chain([59, 60, 61, 62, 63, 64, 119, 120, 121, 200]) {
             assert_same_keys(&repository, &cluster, revision).await;
         }
-        for outside in [29, 201] {
-            let refused = view(&repository, outside, KeyRange::all()).await;
-            assert!(matches!(refused, Err(Error::NoRevision(_))), "revision {outside}");
+        for out_of_range in [29, 201] {
+            let refused = view(&repository, out_of_range, KeyRange::all()).await;
+            assert!(matches!(refused, Err(Error::NoRevision(_))), "revision {out_of_range}");
         }
     });
 }
@@ -186,18 +186,19 @@ async fn write_until_killed(
 fn a_writer_that_is_killed_at_any_step_loses_nothing_stored_and_another_one_continues() {
     let cluster = Cluster::new(80);
     let mut steps = 0;
-    for left in 1.. {
+    for remaining_writes in 1.. {
         let mut complete = true;
         for stores_last in [false, true] {
             let directory = tempfile::tempdir().unwrap();
             let store = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
-            let killed = Killed { directory: store, left: left.into(), stores_last };
+            let killed =
+                Killed { directory: store, remaining_writes: remaining_writes.into(), stores_last };
             let clean = Repository::open(directory.path().to_str().unwrap(), true).unwrap();
             run(async {
-                let (stored, whole) =
+                let (stored, completed) =
                     write_until_killed(&Repository::new("killed", Arc::new(killed)), &cluster)
                         .await;
-                complete = whole;
+                complete = completed;
                 let Ok(backup) = Backup::open(clean.clone()).await else {
                     return assert!(stored.is_none());
                 };
@@ -211,7 +212,7 @@ fn a_writer_that_is_killed_at_any_step_loses_nothing_stored_and_another_one_cont
                 assert_same_keys(&clean, &cluster, 80).await;
             });
         }
-        steps = left;
+        steps = remaining_writes;
         if complete {
             break;
         }
@@ -235,12 +236,12 @@ fn damage_is_named_and_a_missing_piece_ends_what_can_be_restored() {
         let mut writer = Writer::new(repository.clone(), NAME, Revision::start_of(21), time(20));
         write_changes(&mut writer, &cluster, 80, 6).await.unwrap();
         let pieces = objects(directory.path(), "changes");
-        let sound = std::fs::read(&pieces[1]).unwrap();
-        let mut damaged = sound.clone();
-        damaged[sound.len() / 2] ^= 1;
+        let intact = std::fs::read(&pieces[1]).unwrap();
+        let mut damaged = intact.clone();
+        damaged[intact.len() / 2] ^= 1;
         // Try a corrupt piece, a truncated piece, and a valid piece stored under another piece's name.
         for wrong in
-            [damaged, sound[..sound.len() - 1].to_vec(), std::fs::read(&pieces[0]).unwrap()]
+            [damaged, intact[..intact.len() - 1].to_vec(), std::fs::read(&pieces[0]).unwrap()]
         {
             std::fs::write(&pieces[1], wrong).unwrap();
             let Err(Error::Damaged { name, .. }) = view(&repository, 80, KeyRange::all()).await
@@ -275,12 +276,16 @@ fn a_snapshot_that_ends_early_becomes_no_base() {
 fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
     let cluster = Cluster::new(80);
     let mut has_merged = false;
-    for left in 1.. {
+    for remaining_writes in 1.. {
         let (directory, repository) = directory();
         let store = LocalFileSystem::new_with_prefix(directory.path()).unwrap();
         let killed = Repository::new(
             "killed",
-            Arc::new(Killed { directory: store, left: left.into(), stores_last: left % 2 == 0 }),
+            Arc::new(Killed {
+                directory: store,
+                remaining_writes: remaining_writes.into(),
+                stores_last: remaining_writes % 2 == 0,
+            }),
         );
         run(async {
             write_base(&repository, &cluster, 20, 10).await.unwrap();
@@ -291,10 +296,10 @@ fn small_pieces_are_merged_at_any_kill_and_while_somebody_reads() {
             writer.begin_watch(time(65)).await.unwrap();
             write_changes(&mut writer, &cluster, 80, 2).await.unwrap();
             let (backup, before) = open(&repository).await;
-            let mut reading = backup.changes(&before, 21..=80, KeyRange::all()).unwrap();
-            let mut found = reading.next().await.unwrap().unwrap().changes;
+            let mut reader = backup.changes(&before, 21..=80, KeyRange::all()).unwrap();
+            let mut found = reader.next().await.unwrap().unwrap().changes;
             has_merged = merge(&killed, NAME, &before.pieces).await.is_ok();
-            while let Some(part) = reading.next().await.unwrap() {
+            while let Some(part) = reader.next().await.unwrap() {
                 found.extend(part.changes);
             }
             let events: Vec<_> = found.into_iter().map(|change| change.event).collect();
@@ -404,27 +409,29 @@ fn leases_and_other_state_are_found_for_a_revision() {
 fn a_watch_that_begins_again_within_a_revision_adds_no_change_twice_and_misses_none() {
     let (_directory, repository) = directory();
     let cluster = Cluster::new(40);
-    let large = (21..=30).find(|&revision| cluster.events(revision).len() > 2).unwrap();
+    let large_revision = (21..=30).find(|&revision| cluster.events(revision).len() > 2).unwrap();
     run(async {
-        write_base(&repository, &cluster, large - 1, 10).await.unwrap();
-        let start = Revision::start_of(large);
-        let mut writer = Writer::new(repository.clone(), NAME, start, time(large - 1));
-        let mut fragment = cluster.events(large);
+        write_base(&repository, &cluster, large_revision - 1, 10).await.unwrap();
+        let start = Revision::start_of(large_revision);
+        let mut writer = Writer::new(repository.clone(), NAME, start, time(large_revision - 1));
+        let mut fragment = cluster.events(large_revision);
         fragment.truncate(2);
-        writer.add(fragment, false, time(large)).unwrap();
-        assert_eq!(writer.begin_watch(time(large)).await.unwrap(), large);
-        writer.add(cluster.events(large), true, time(large)).unwrap();
-        let skipped = writer.add(cluster.events(large + 2), true, time(large + 2));
+        writer.add(fragment, false, time(large_revision)).unwrap();
+        assert_eq!(writer.begin_watch(time(large_revision)).await.unwrap(), large_revision);
+        writer.add(cluster.events(large_revision), true, time(large_revision)).unwrap();
+        let skipped =
+            writer.add(cluster.events(large_revision + 2), true, time(large_revision + 2));
         assert!(
-            matches!(skipped, Err(Error::Gap { expected, got }) if (expected, got) == (large + 1, large + 2))
+            matches!(skipped, Err(Error::Gap { expected, actual }) if (expected, actual) == (large_revision + 1, large_revision + 2))
         );
         writer.save().await.unwrap();
         let (backup, timeline) = open(&repository).await;
-        let mut changes = backup.changes(&timeline, large..=large, KeyRange::all()).unwrap();
+        let mut changes =
+            backup.changes(&timeline, large_revision..=large_revision, KeyRange::all()).unwrap();
         let mut found = Vec::new();
         while let Some(part) = changes.next().await.unwrap() {
             found.extend(part.changes.into_iter().map(|change| change.event));
         }
-        assert_eq!(found, cluster.events(large));
+        assert_eq!(found, cluster.events(large_revision));
     });
 }

@@ -98,8 +98,8 @@ fn the_timeline_that_was_written_last_is_verified_whatever_the_id_of_its_cluster
         let (backup, _) = open(&repository).await;
         assert_eq!(verify(&backup, None, None).await.unwrap().timeline, restored);
         assert_eq!(backup.revision_at(time(30)).await.unwrap().timeline, NAME);
-        let between = backup.revision_at(time(35)).await;
-        assert!(matches!(between, Err(Error::AfterEnd { end }) if end == time(30)));
+        let in_gap = backup.revision_at(time(35)).await;
+        assert!(matches!(in_gap, Err(Error::AfterEnd { end }) if end == time(30)));
     });
 }
 
@@ -135,9 +135,9 @@ fn an_old_timeline_stays_until_the_next_one_has_a_base() {
             0
         );
         write_timeline(&repository, next, 40, 50).await;
-        let always = Retention { hours: u32::MAX, days: u32::MAX };
+        let keep_all = Retention { hours: u32::MAX, days: u32::MAX };
         assert_eq!(
-            prune_at(&open(&repository).await.0, always, false, now).await.unwrap().objects.len(),
+            prune_at(&open(&repository).await.0, keep_all, false, now).await.unwrap().objects.len(),
             0
         );
         assert_eq!(prune_at(&open(&repository).await.0, keep, false, now).await.unwrap().bases, 1);

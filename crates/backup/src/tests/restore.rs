@@ -74,7 +74,7 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
             let out = tempfile::tempdir().unwrap();
             let plan = plan(out.path());
             let progress = Arc::default();
-            let made = restore(
+            let outcome = restore(
                 &backup,
                 &timeline,
                 revision,
@@ -84,12 +84,12 @@ fn a_directory_has_the_keys_of_its_revision_and_only_their_leases() {
                 &progress,
             )
             .await;
-            let restored = made.unwrap();
+            let restored = outcome.unwrap();
             let (keys, leases) = contents(&plan.data_dir);
             assert_eq!(keys, cluster.keys(revision), "revision {revision}");
-            let attached: BTreeSet<i64> =
+            let attached_leases: BTreeSet<i64> =
                 keys.iter().map(|kv| kv.lease).filter(|lease| *lease != 0).collect();
-            assert!(leases.keys().eq(&attached), "{leases:?}");
+            assert!(leases.keys().eq(&attached_leases), "{leases:?}");
             let unknown = leases.values().filter(|ttl| **ttl == UNKNOWN_TTL).count();
             assert_eq!(restored.unknown_leases, unknown);
             let ttl = if revision > 60 { 600 } else { UNKNOWN_TTL };
@@ -112,7 +112,7 @@ fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
         for server in [TargetServer::Etched, TargetServer::Etcd(Release::OWN)] {
             let out = tempfile::tempdir().unwrap();
             let plan = plan(out.path());
-            let made = restore(
+            let restored = restore(
                 &backup,
                 &timeline,
                 80,
@@ -122,8 +122,8 @@ fn a_damaged_piece_ends_a_restore_and_nothing_stays() {
                 &Arc::default(),
             )
             .await;
-            let Err(RestoreError::Backup(Error::Damaged { .. })) = made else {
-                panic!("{server:?}: {made:?}");
+            let Err(RestoreError::Backup(Error::Damaged { .. })) = restored else {
+                panic!("{server:?}: {restored:?}");
             };
             assert!(!plan.data_dir.exists());
         }
@@ -163,9 +163,9 @@ fn an_older_base_replaces_a_damaged_one_and_the_damage_is_reported() {
         let [damage] = &restored.damaged_bases[..] else { panic!("{restored:?}") };
         assert!(damage.contains("is damaged"), "{damage}");
 
-        let nothing = Retention { hours: 0, days: 0 };
+        let keep_nothing = Retention { hours: 0, days: 0 };
         assert_eq!(
-            prune_at(&backup, nothing, false, time(99)).await.unwrap_err().to_string(),
+            prune_at(&backup, keep_nothing, false, time(99)).await.unwrap_err().to_string(),
             *damage
         );
         assert!(older.exists(), "it is still needed");

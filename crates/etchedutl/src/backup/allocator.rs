@@ -3,7 +3,7 @@
 //! By default, mimalloc retains freed memory for a second. A running backup frees many multi-megabyte buffers in that
 //! time, which doubles its memory usage.
 
-#![allow(unsafe_code, reason = "the crate mimalloc has no call for its options")]
+#![allow(unsafe_code, reason = "the mimalloc crate has no API for setting options")]
 
 use std::ffi::{c_int, c_long};
 

@@ -24,9 +24,9 @@ flags! {
 
 const LABELS: ChangeLabels = ["created", "changed", "deleted"];
 
-pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let is_json = is_json(given)?;
-    let (first, second) = match given.positionals.as_slice() {
+pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let is_json = is_json(args)?;
+    let (first, second) = match args.positionals.as_slice() {
         [first] => (&**first, "now"),
         [first, second] => (&**first, &**second),
         words => {
@@ -43,8 +43,8 @@ pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     }
     let now = ZonedDateTime::now();
     let moments = [RevisionSpec::parse(first, &now)?, RevisionSpec::parse(second, &now)?];
-    let keys = KeyRange::with_prefix(given.text(&PREFIX).as_bytes());
-    with_backup(given, async |backup| compare(&backup, moments, keys, is_json).await)
+    let keys = KeyRange::with_prefix(args.text(&PREFIX).as_bytes());
+    with_backup(args, async |backup| compare(&backup, moments, keys, is_json).await)
 }
 
 /// Prints the differences, and returns the summary line.
@@ -70,12 +70,13 @@ async fn compare(
     let mut count = 0;
     for difference in differences(old_rows, new_view.rows()) {
         let difference = difference.map_err(message)?;
-        let known = changes.get(&difference.kv().key).await.map_err(message)?;
-        let known = known.map(|(revision, time)| (revision, Some(time)));
-        let when = known.or_else(|| Some((difference.new.as_ref()?.mod_revision, None)));
+        let last_change = changes.get(&difference.kv().key).await.map_err(message)?;
+        let last_change = last_change.map(|(revision, time)| (revision, Some(time)));
+        let changed_at =
+            last_change.or_else(|| Some((difference.new.as_ref()?.mod_revision, None)));
         let text = match is_json {
-            true => show::difference_as_json(&difference, LABELS, when),
-            false => show::difference(&difference, LABELS, when),
+            true => show::difference_as_json(&difference, LABELS, changed_at),
+            false => show::difference(&difference, LABELS, changed_at),
         };
         if show::print(&text).is_err() {
             return Ok(String::new());

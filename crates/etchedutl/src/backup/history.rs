@@ -10,21 +10,21 @@ use serde_json::json;
 use super::moment::message;
 use super::show::{self, base64, indent};
 use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
-use crate::{Failure, plain};
+use crate::{Failure, sanitize};
 
 pub(super) const FLAGS: [FlagSpec; 3] = [FROM.spec, IDENTITY.spec, TIMELINE.spec];
 
-pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let is_json = is_json(given)?;
-    let [key] = given.positionals.as_slice() else {
-        return Err(ArgumentError::Count { wanted: 1, given: given.positionals.len() }.into());
+pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let is_json = is_json(args)?;
+    let [key] = args.positionals.as_slice() else {
+        return Err(ArgumentError::Count { wanted: 1, given: args.positionals.len() }.into());
     };
-    let found = with_backup(given, async |backup| {
+    let found = with_backup(args, async |backup| {
         print_all(&backup, key.as_bytes(), is_json).await.map_err(message)
     })?;
     match found {
         true => Ok(String::new()),
-        false => Err(Failure::Failed(format!("the backup has no change of key {key:?}"))),
+        false => Err(Failure::Failed(format!("the backup contains no changes to key {key:?}"))),
     }
 }
 
@@ -40,11 +40,11 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
             let _ = show::print(&format!("timeline {}\n", timeline.name));
         }
         let mut history =
-            HistoryPrinter { timeline, last: None, seen: 0, is_json, is_closed: false };
+            HistoryPrinter { timeline, last: None, change_count: 0, is_json, is_closed: false };
         // Use the revision range of each base separately. A merged range may include revisions that no single base
         // covers together.
         for span in timeline.spans_of_bases() {
-            if span.last <= history.seen {
+            if span.last <= history.change_count {
                 continue;
             }
             let keys = KeyRange::single(key);
@@ -56,7 +56,7 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
                     Err(error)
                         if error.is_damage() || matches!(error, Error::WrongIdentity { .. }) =>
                     {
-                        plain::note(&format!(
+                        sanitize::note(&format!(
                             "revisions up to {} are left out, because {error}",
                             span.last
                         ));
@@ -67,8 +67,9 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
                 };
             show::warn_of_damage(&view);
             failure = None;
-            if history.seen > 0 && !is_json && view.base().floor > history.seen + 1 {
-                let first = history.seen + 1;
+            if history.change_count > 0 && !is_json && view.base().floor > history.change_count + 1
+            {
+                let first = history.change_count + 1;
                 let last = view.base().floor - 1;
                 let _ =
                     show::print(&format!("revisions {first} to {last} are not in the backup\n"));
@@ -78,7 +79,7 @@ async fn print_all(backup: &Backup, key: &[u8], is_json: bool) -> Result<bool, E
                 history.print(change, view.base().revision);
                 Ok(())
             })?;
-            history.seen = span.last;
+            history.change_count = span.last;
         }
     }
     failure.map_or(Ok(found), Err)
@@ -90,7 +91,7 @@ struct HistoryPrinter<'t> {
     /// The last value that was printed. It is empty after a deletion.
     last: Option<KeyValue>,
     /// The last revision of the timeline that was searched.
-    seen: i64,
+    change_count: i64,
     is_json: bool,
     /// Whether the reader has closed the pipe.
     is_closed: bool,
@@ -101,11 +102,12 @@ impl HistoryPrinter<'_> {
     fn print(&mut self, change: Change, base: i64) {
         let revision = change.revision.main;
         // Skip changes that were already printed. A base taken after a gap also contains older changes.
-        if revision <= self.seen || self.is_closed {
+        if revision <= self.change_count || self.is_closed {
             return;
         }
         let at = Some(format_time(change.time)).filter(|_| revision > base);
-        let when = at.clone().unwrap_or_else(|| format!("before {}", format_time(change.time)));
+        let time_text =
+            at.clone().unwrap_or_else(|| format!("before {}", format_time(change.time)));
         let kv = change.into_value();
         let text = if self.is_json {
             let line = json!({
@@ -117,7 +119,7 @@ impl HistoryPrinter<'_> {
             });
             format!("{line}\n")
         } else {
-            format!("revision {revision}, {when}: {}", self.describe(kv.as_ref()))
+            format!("revision {revision}, {time_text}: {}", self.describe(kv.as_ref()))
         };
         self.is_closed = show::print(&text).is_err();
         self.last = kv;

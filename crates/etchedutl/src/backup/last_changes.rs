@@ -103,7 +103,7 @@ impl Part {
         }
         // Always keep at least one key.
         while self.bytes > KEYS_BYTES && self.changes.len() > 1 {
-            let (key, _) = self.changes.pop_last().expect("there are several");
+            let (key, _) = self.changes.pop_last().expect("the map has more than one entry");
             self.bytes -= key.len() + ENTRY_BYTES;
             self.end = Some(key);
         }

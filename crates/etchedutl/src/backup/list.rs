@@ -14,9 +14,9 @@ use crate::Failure;
 /// Maximum number of pauses shown. A backup that was often stopped has more.
 const PAUSES_MAX: usize = 10;
 
-pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let is_json = is_json(given)?;
-    let backup = with_backup(given, async |backup| Ok::<_, Infallible>(backup))?;
+pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let is_json = is_json(args)?;
+    let backup = with_backup(args, async |backup| Ok::<_, Infallible>(backup))?;
     Ok(match is_json {
         true => format!("{}\n", backup.timelines.iter().map(as_json).collect::<Value>()),
         false => backup.timelines.iter().map(as_text).collect(),
@@ -50,8 +50,8 @@ fn as_json(timeline: &Timeline) -> Value {
 /// The first and the last revision of each gap.
 fn gaps(timeline: &Timeline) -> Vec<(i64, i64)> {
     let spans = timeline.spans();
-    let between = spans.windows(2).map(|two| (two[0].last + 1, two[1].first - 1));
-    between.chain(timeline.missing()).collect()
+    let gaps = spans.windows(2).map(|pair| (pair[0].last + 1, pair[1].first - 1));
+    gaps.chain(timeline.missing()).collect()
 }
 
 /// The pauses of at least a second. Times are shown in whole seconds.

@@ -57,37 +57,37 @@ const COMMANDS: [Command; 8] = [
         "diff <time or revision> [time or revision]",
         "Show which keys differ between two points in time",
         &diff::FLAGS,
-        |given| check("diff", given).and_then(diff::run),
+        |args| check("diff", args).and_then(diff::run),
     ),
-    Command::new("history <key>", "Show every change to a key", &history::FLAGS, |given| {
-        check("history", given).and_then(history::run)
+    Command::new("history <key>", "Show every change to a key", &history::FLAGS, |args| {
+        check("history", args).and_then(history::run)
     }),
-    Command::new("list", "Show which revisions and times can be restored", &[FROM.spec], |given| {
-        check("list", given).and_then(list::run)
+    Command::new("list", "Show which revisions and times can be restored", &[FROM.spec], |args| {
+        check("list", args).and_then(list::run)
     }),
-    Command::new("prune", "Remove old data from a backup", &prune::FLAGS, |given| {
-        check("prune", given).and_then(prune::run)
+    Command::new("prune", "Remove old data from a backup", &prune::FLAGS, |args| {
+        check("prune", args).and_then(prune::run)
     }),
     Command::new(
         "restore",
         "Restore any revision to a data directory or a running cluster",
         &restore::FLAGS,
-        |given| check("restore", given).and_then(restore::run),
+        |args| check("restore", args).and_then(restore::run),
     ),
-    Command::new("run", "Back up a running cluster continuously", &run::FLAGS, |given| {
-        check("run", given).and_then(run::run)
+    Command::new("run", "Back up a running cluster continuously", &run::FLAGS, |args| {
+        check("run", args).and_then(run::run)
     }),
     Command::new(
         "status",
         "Check that a backup is up to date and can be restored",
         &status::FLAGS,
-        |given| check("status", given).and_then(status::run),
+        |args| check("status", args).and_then(status::run),
     ),
     Command::new(
         "verify",
         "Test a restore, and compare the result with the cluster",
         &verify::FLAGS,
-        |given| check("verify", given).and_then(verify::run),
+        |args| check("verify", args).and_then(verify::run),
     ),
 ];
 /// The `backup` parent command.
@@ -98,36 +98,36 @@ pub(crate) const BACKUP: Command = Command::group(
 );
 
 /// Returns the arguments of the subcommand `name`, if it would use all of them as written.
-fn check<'a>(name: &str, given: &'a ParsedArguments) -> Result<&'a ParsedArguments, Failure> {
-    refuse_ignored(name, given).map(|()| given).map_err(Failure::BadArguments)
+fn check<'a>(name: &str, args: &'a ParsedArguments) -> Result<&'a ParsedArguments, Failure> {
+    refuse_ignored(name, args).map(|()| args).map_err(Failure::BadArguments)
 }
 
 /// Rejects arguments that would be partly ignored or altered.
-fn refuse_ignored(name: &str, given: &ParsedArguments) -> Result<(), String> {
-    if let Some(wrong) = std::env::args_os().find(|argument| argument.to_str().is_none()) {
+fn refuse_ignored(name: &str, args: &ParsedArguments) -> Result<(), String> {
+    if let Some(invalid) = std::env::args_os().find(|argument| argument.to_str().is_none()) {
         return Err(format!(
-            "the argument {wrong:?} is not UTF-8; for such a key, specify a shorter prefix"
+            "the argument {invalid:?} is not UTF-8; for such a key, specify a shorter prefix"
         ));
     }
-    if let Some(word) = given.positionals.first().filter(|_| !matches!(name, "diff" | "history")) {
+    if let Some(word) = args.positionals.first().filter(|_| !matches!(name, "diff" | "history")) {
         return Err(format!(
             "backup {name} takes only flags, not {word:?}; a value with a space needs quotes"
         ));
     }
     for flag in SINGLE_VALUE_FLAGS {
-        if given.occurrences(flag).any(|value| Some(value) != given.occurrences(flag).next()) {
+        if args.occurrences(flag).any(|value| Some(value) != args.occurrences(flag).next()) {
             return Err(format!("--{flag} can have only one value"));
         }
     }
     for flag in ["identity", "recipient", "recipients-file"] {
-        if given.occurrences(flag).filter_map(Vec::from_value).any(Vec::is_empty) {
+        if args.occurrences(flag).filter_map(Vec::from_value).any(Vec::is_empty) {
             return Err(format!("--{flag}: the value is empty, but a key is required"));
         }
     }
     for flag in ["data-dir", "wal-dir", "snapshot-file"] {
-        let mut paths = given.occurrences(flag).filter_map(String::from_value);
+        let mut paths = args.occurrences(flag).filter_map(String::from_value);
         if paths.any(|path| path.starts_with("~/") || path.contains("://")) {
-            return Err(format!("--{flag} needs a path on this machine, without ~"));
+            return Err(format!("--{flag} requires a local path, without ~"));
         }
     }
     Ok(())
@@ -135,21 +135,21 @@ fn refuse_ignored(name: &str, given: &ParsedArguments) -> Result<(), String> {
 
 /// Reads a key file.
 fn key_file(flag: &FlagSpec, path: &str) -> Result<String, Failure> {
-    let wrong = |reason: &str| Failure::Failed(format!("--{}: {reason}", flag.name));
+    let flag_failure = |reason: &str| Failure::Failed(format!("--{}: {reason}", flag.name));
     if path.to_uppercase().starts_with("AGE-SECRET-KEY-") {
-        return Err(wrong("specify the name of a file, not the key itself"));
+        return Err(flag_failure("specify the name of a file, not the key itself"));
     }
     let mut text = String::new();
     let read =
         File::open(path).and_then(|file| file.take(KEY_FILE_BYTES).read_to_string(&mut text));
-    read.map_err(|error| wrong(&format!("{path}: {}", io_reason(&error))))?;
+    read.map_err(|error| flag_failure(&format!("{path}: {}", io_reason(&error))))?;
     Ok(text)
 }
 
 /// Loads the secret keys from the `--identity` files.
-pub(crate) fn identities(given: &ParsedArguments) -> Result<Encryption, Failure> {
+pub(crate) fn identities(args: &ParsedArguments) -> Result<Encryption, Failure> {
     let mut encryption = Encryption::default();
-    for path in given.get(&IDENTITY) {
+    for path in args.get(&IDENTITY) {
         let added = encryption.add_identities(&key_file(&IDENTITY, &path)?);
         added.map_err(|reason| Failure::Failed(format!("--identity: {path}: {reason}")))?;
     }
@@ -157,8 +157,8 @@ pub(crate) fn identities(given: &ParsedArguments) -> Result<Encryption, Failure>
 }
 
 /// Returns the value of a required flag.
-fn required<'g>(given: &'g ParsedArguments, flag: &Flag<String>) -> Result<&'g str, Failure> {
-    match given.text(flag) {
+fn required<'g>(args: &'g ParsedArguments, flag: &Flag<String>) -> Result<&'g str, Failure> {
+    match args.text(flag) {
         "" => Err(ArgumentError::Required(flag.name).into()),
         text => Ok(text),
     }
@@ -166,16 +166,16 @@ fn required<'g>(given: &'g ParsedArguments, flag: &Flag<String>) -> Result<&'g s
 
 /// Opens the backup named by `--from`, and runs an operation on it.
 fn with_backup<T, E: std::fmt::Display>(
-    given: &ParsedArguments,
+    args: &ParsedArguments,
     work: impl AsyncFnOnce(Backup) -> Result<T, E>,
 ) -> Result<T, Failure> {
-    let location = required(given, &FROM)?;
+    let location = required(args, &FROM)?;
     let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
-    let encryption = identities(given)?;
+    let encryption = identities(args)?;
     let opened = async {
         let backup =
             Backup::open(Repository::open(location, false)?.with_encryption(encryption)).await?;
-        match given.text(&TIMELINE) {
+        match args.text(&TIMELINE) {
             "" => Ok(backup),
             name => backup.select_timeline(name),
         }
@@ -188,8 +188,8 @@ fn with_backup<T, E: std::fmt::Display>(
 }
 
 /// Whether JSON output is selected, for commands that support only simple and JSON output.
-fn is_json(given: &ParsedArguments) -> Result<bool, Failure> {
-    match Format::parse(given.text(&WRITE_OUT))? {
+fn is_json(args: &ParsedArguments) -> Result<bool, Failure> {
+    match Format::parse(args.text(&WRITE_OUT))? {
         Format::Fields | Format::Table => {
             Err(Failure::Format("only simple and json are supported as output format".to_owned()))
         }

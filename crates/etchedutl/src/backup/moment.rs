@@ -38,9 +38,9 @@ pub(super) struct ResolvedRevision {
 
 impl RevisionSpec {
     /// The value of `--at` or `--revision`.
-    pub(super) fn from_flags(given: &ParsedArguments) -> Result<Self, Failure> {
-        let revision = i64::try_from(given.get(&REVISION)).unwrap_or(i64::MAX);
-        match (given.text(&AT), revision) {
+    pub(super) fn from_flags(args: &ParsedArguments) -> Result<Self, Failure> {
+        let revision = i64::try_from(args.get(&REVISION)).unwrap_or(i64::MAX);
+        match (args.text(&AT), revision) {
             ("", 0) => Ok(Self::Last),
             ("", revision) => Ok(Self::Revision(revision)),
             (text, 0) => Self::parse_time(text, &ZonedDateTime::now()),
@@ -64,8 +64,9 @@ impl RevisionSpec {
         if text == "now" {
             return Ok(Self::Last);
         }
-        let wrong = |reason| Failure::BadArguments(format!("{text:?} is not a time: {reason}"));
-        TimeArgument::parse(text, now).map(Self::Time).map_err(wrong)
+        let invalid_time =
+            |reason| Failure::BadArguments(format!("{text:?} is not a valid time: {reason}"));
+        TimeArgument::parse(text, now).map(Self::Time).map_err(invalid_time)
     }
 
     /// Whether this resolves to the same revision on any machine and on any day.
@@ -79,15 +80,18 @@ impl RevisionSpec {
 
     /// Resolves the revision. Tells the user how the time was interpreted, and warns if the revision is uncertain.
     pub(super) async fn resolve(self, backup: &Backup) -> Result<ResolvedRevision, String> {
-        let has = |revision| move |timeline: &Timeline| timeline.newest_base(revision).is_ok();
+        let has_revision =
+            |revision| move |timeline: &Timeline| timeline.newest_base(revision).is_ok();
         let mut notes = Vec::new();
         let found = match self {
             Self::Last => last(backup).map_err(message)?,
-            Self::Number(revision, time) if !backup.timelines.iter().any(has(revision)) => {
+            Self::Number(revision, time)
+                if !backup.timelines.iter().any(has_revision(revision)) =>
+            {
                 at(backup, time, &mut notes).await?
             }
             Self::Revision(revision) | Self::Number(revision, _) => {
-                let newest = backup.newest(has(revision)).map_err(message)?;
+                let newest = backup.newest(has_revision(revision)).map_err(message)?;
                 let timeline = newest.ok_or_else(|| message(Error::NoRevision(revision)))?.clone();
                 notes.extend(
                     backup
@@ -126,18 +130,18 @@ fn last(backup: &Backup) -> Result<ResolvedRevision, Error> {
 
 async fn at(
     backup: &Backup,
-    given: TimeArgument,
+    requested: TimeArgument,
     notes: &mut Vec<String>,
 ) -> Result<ResolvedRevision, String> {
-    let millis = given.timestamp.as_millisecond();
+    let millis = requested.timestamp.as_millisecond();
     let moment = backup.revision_at(millis).await.map_err(|error| match error {
         Error::BeforeBegin { .. } | Error::AfterEnd { .. } => {
-            format!("{}; you asked for {given}", message(error))
+            format!("{}; you asked for {requested}", message(error))
         }
         error => message(error),
     });
-    let PointInTime { timeline, revision, pause, clock_overlap: doubt } = moment?;
-    notes.push(format!("at {given}, the cluster had revision {revision}"));
+    let PointInTime { timeline, revision, pause, clock_overlap } = moment?;
+    notes.push(format!("at {requested}, the cluster had revision {revision}"));
     if let Some((since, until)) = pause {
         let since = format_time(since);
         let until = format_time_ceil(until);
@@ -146,18 +150,18 @@ async fn at(
              after revision {revision} may have been made before the requested time"
         ));
     }
-    if let Some(doubt) = doubt {
+    if let Some(clock_overlap) = clock_overlap {
         notes.push(format!(
             "warning: {}; check the revision with \"backup history\" or \"backup diff\"",
-            clock_overlap_warning(doubt)
+            clock_overlap_warning(clock_overlap)
         ));
     }
-    let found = backup.timelines.iter().find(|known| known.name == timeline);
-    let mut timeline = found.expect("a moment is in one of the timelines").clone();
-    if let Some(seen) = backup.late_auth_change(&timeline, millis).await.map_err(message)? {
+    let found = backup.timelines.iter().find(|candidate| candidate.name == timeline);
+    let mut timeline = found.expect("a point in time belongs to a listed timeline").clone();
+    if let Some(noticed_at) = backup.late_auth_change(&timeline, millis).await.map_err(message)? {
         notes.push(format!(
             "warning: users or roles were changed in the 30 seconds before {}; only a restore to that time includes the change",
-            format_time_ceil(seen)
+            format_time_ceil(noticed_at)
         ));
     }
     timeline.forget_states_after(millis);
@@ -176,9 +180,11 @@ pub(super) fn clock_overlap_warning((since, until): (Millis, Millis)) -> String 
 /// Formats an error, adding the relevant times or the temporary directory.
 pub(super) fn message(error: Error) -> String {
     match error {
-        Error::BeforeBegin { begin } => format!("{error}: at {}", format_time_ceil(begin)),
-        Error::AfterEnd { end } => format!("{error}: at {}", format_time(end)),
-        Error::NoRevision(_) => format!("{error}; \"etchedutl backup list\" shows what it has"),
+        Error::BeforeBegin { begin } => format!("{error} ({})", format_time_ceil(begin)),
+        Error::AfterEnd { end } => format!("{error} ({})", format_time(end)),
+        Error::NoRevision(_) => {
+            format!("{error}; \"etchedutl backup list\" shows what can be restored")
+        }
         Error::Io(_) => format!("{error}: TMPDIR is {}", temp_dir().display()),
         error => error.to_string(),
     }

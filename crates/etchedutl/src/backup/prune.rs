@@ -20,18 +20,18 @@ flags! {
 }
 
 /// Returns the retention policy from the flags or their defaults.
-pub(super) fn retention(given: &ParsedArguments) -> Retention {
-    Retention { hours: given.get(&HOURLY), days: given.get(&DAILY) }
+pub(super) fn retention(args: &ParsedArguments) -> Retention {
+    Retention { hours: args.get(&HOURLY), days: args.get(&DAILY) }
 }
 
-pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let is_json = is_json(given)?;
-    let keep = retention(given);
-    let is_dry_run = given.get(&DRY_RUN);
-    let pruned = with_backup(given, async |backup| prune(&backup, keep, is_dry_run).await)?;
+pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let is_json = is_json(args)?;
+    let keep = retention(args);
+    let is_dry_run = args.get(&DRY_RUN);
+    let pruned = with_backup(args, async |backup| prune(&backup, keep, is_dry_run).await)?;
     let Pruned { bases, objects: names, bytes } = pruned;
     let objects = names.len();
-    let sum = format!("{objects} objects with {bytes} bytes, among them {bases} bases\n");
+    let sum = format!("{objects} objects totalling {bytes} bytes, of which {bases} are bases\n");
     Ok(match (is_json, is_dry_run) {
         (true, true) => format!(
             "{}\n",

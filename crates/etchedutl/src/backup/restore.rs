@@ -69,35 +69,42 @@ const CLUSTER_FLAGS: [FlagSpec; 16] = concat_flags(&[&[APPLY.spec, SHOWN.spec], 
 
 const PLAN_LABELS: ChangeLabels = ["create", "change", "delete"];
 
-pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let is_json = is_json(given)?;
-    let wanted = RevisionSpec::from_flags(given)?;
+pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let is_json = is_json(args)?;
+    let revision_spec = RevisionSpec::from_flags(args)?;
     // An empty value usually comes from an unset shell variable.
-    let is_empty = |flag: &&Flag<String>| given.has(flag) && given.text(flag).is_empty();
+    let is_empty = |flag: &&Flag<String>| args.has(flag) && args.text(flag).is_empty();
     if let Some(flag) = [AT, PREFIX, ONLY_KEY, SNAPSHOT].iter().find(is_empty) {
         return Err(bad_arguments(&format!("--{} is empty", flag.name)));
     }
-    let keys = match (given.text(&PREFIX), given.text(&ONLY_KEY)) {
+    let keys = match (args.text(&PREFIX), args.text(&ONLY_KEY)) {
         ("", "") => None,
         (prefix, "") => Some(KeyRange::with_prefix(prefix.as_bytes())),
         ("", key) => Some(KeyRange::single(key.as_bytes())),
         _ => return Err(bad_arguments("--prefix and --only-key cannot be used together")),
     };
     if let Some(keys) = keys {
-        return into_cluster(given, wanted, keys, is_json);
+        return into_cluster(args, revision_spec, keys, is_json);
     }
-    if let Some(name) = first_given(given, &CLUSTER_FLAGS) {
-        return Err(bad_arguments(&format!("--{name} needs --prefix or --only-key")));
+    if let Some(name) = first_specified(args, &CLUSTER_FLAGS) {
+        let explanation = match name {
+            "key" => {
+                "it is the TLS private key for a running cluster. To restore one key, use --only-key"
+            }
+            _ => "it applies only to a restore into a running cluster",
+        };
+        let text = format!("--{name} needs --prefix or --only-key: {explanation}");
+        return Err(bad_arguments(&text));
     }
-    match given.text(&SNAPSHOT) {
-        "" => into_directory(given, wanted, is_json),
-        file => into_file(given, wanted, Path::new(file), is_json),
+    match args.text(&SNAPSHOT) {
+        "" => into_directory(args, revision_spec, is_json),
+        file => into_file(args, revision_spec, Path::new(file), is_json),
     }
 }
 
-fn history(given: &ParsedArguments, found: &ResolvedRevision) -> HistoryRetention {
-    if given.get(&COMPACT) {
-        HistoryRetention::From(found.revision)
+fn history(args: &ParsedArguments, resolved: &ResolvedRevision) -> HistoryRetention {
+    if args.get(&COMPACT) {
+        HistoryRetention::From(resolved.revision)
     } else {
         HistoryRetention::Uncompacted
     }
@@ -113,31 +120,37 @@ fn error_message(error: RestoreError, path: &Path) -> String {
 }
 
 fn into_file(
-    given: &ParsedArguments,
-    wanted: RevisionSpec,
+    args: &ParsedArguments,
+    revision_spec: RevisionSpec,
     file: &Path,
     is_json: bool,
 ) -> Result<String, Failure> {
-    if let Some(name) = first_given(given, &DIRECTORY_FLAGS) {
+    if let Some(name) = first_specified(args, &DIRECTORY_FLAGS) {
         return Err(bad_arguments(&format!(
-            "--{name} is for a directory: pass it to the tool that restores the snapshot file"
+            "--{name} applies only to a data directory: pass it to the tool that restores the snapshot file"
         )));
     }
-    let (found, restored) = with_progress_bar(|progress| {
-        with_backup(given, async |backup| {
-            let found = wanted.resolve(&backup).await?;
-            let history = history(given, &found);
-            let restored =
-                restore_snapshot(&backup, &found.timeline, found.revision, history, file, progress)
-                    .await;
-            Ok::<_, String>((found, restored.map_err(|error| error_message(error, file))?))
+    let (resolved, restored) = with_progress_bar(|progress| {
+        with_backup(args, async |backup| {
+            let resolved = revision_spec.resolve(&backup).await?;
+            let history = history(args, &resolved);
+            let restored = restore_snapshot(
+                &backup,
+                &resolved.timeline,
+                resolved.revision,
+                history,
+                file,
+                progress,
+            )
+            .await;
+            Ok::<_, String>((resolved, restored.map_err(|error| error_message(error, file))?))
         })
     })?;
-    Ok(restored_text(("snapshotFile", file), &found, &restored, is_json))
+    Ok(restored_text(("snapshotFile", file), &resolved, &restored, is_json))
 }
 
-fn first_given(given: &ParsedArguments, flags: &[FlagSpec]) -> Option<&'static str> {
-    flags.iter().find(|flag| given.overrides(flag)).map(|flag| flag.name)
+fn first_specified(args: &ParsedArguments, flags: &[FlagSpec]) -> Option<&'static str> {
+    flags.iter().find(|flag| args.overrides(flag)).map(|flag| flag.name)
 }
 
 fn bad_arguments(text: &str) -> Failure {
@@ -145,51 +158,58 @@ fn bad_arguments(text: &str) -> Failure {
 }
 
 fn into_directory(
-    given: &ParsedArguments,
-    wanted: RevisionSpec,
+    args: &ParsedArguments,
+    revision_spec: RevisionSpec,
     is_json: bool,
 ) -> Result<String, Failure> {
-    let server = directory::release(given, given.text(&TO))?
-        .map_or(TargetServer::Etched, TargetServer::Etcd);
-    let bump = directory::bump(given)?;
-    let plan = directory::plan(given, Path::new(""), bump, given.text(&directory::CLUSTER))?;
+    let server =
+        directory::release(args, args.text(&TO))?.map_or(TargetServer::Etched, TargetServer::Etcd);
+    let bump = directory::bump(args)?;
+    let plan = directory::plan(args, Path::new(""), bump, args.text(&directory::CLUSTER))?;
     // The latest revision, a relative time such as "5m ago" and a local time may all resolve to a different revision
     // when the next member is restored.
-    if plan.members.len() > 1 && !wanted.is_absolute() {
+    if plan.members.len() > 1 && !revision_spec.is_absolute() {
         return Err(bad_arguments(
-            "a cluster with several members needs --revision, or --at with a date and a zone, the same for each member",
+            "to restore several members, pass each the same --revision, or the same --at with a date and a time zone",
         ));
     }
-    let (found, restored) = with_progress_bar(|progress| {
-        with_backup(given, async |backup| {
-            let found = wanted.resolve(&backup).await?;
-            let history = history(given, &found);
-            let restored =
-                restore(&backup, &found.timeline, found.revision, history, &plan, server, progress)
-                    .await;
+    let (resolved, restored) = with_progress_bar(|progress| {
+        with_backup(args, async |backup| {
+            let resolved = revision_spec.resolve(&backup).await?;
+            let history = history(args, &resolved);
+            let restored = restore(
+                &backup,
+                &resolved.timeline,
+                resolved.revision,
+                history,
+                &plan,
+                server,
+                progress,
+            )
+            .await;
             Ok::<_, String>((
-                found,
+                resolved,
                 restored.map_err(|error| error_message(error, &plan.data_dir))?,
             ))
         })
     })?;
-    Ok(restored_text(("dataDir", &plan.data_dir), &found, &restored, is_json))
+    Ok(restored_text(("dataDir", &plan.data_dir), &resolved, &restored, is_json))
 }
 
 /// Formats the result of a restore. `field` is the JSON key for the output path.
 fn restored_text(
     (field, path): (&str, &Path),
-    found: &ResolvedRevision,
+    resolved: &ResolvedRevision,
     restored: &Restored,
     is_json: bool,
 ) -> String {
-    let ResolvedRevision { revision, end, .. } = found;
+    let ResolvedRevision { revision, end, .. } = resolved;
     let dir = path.to_string_lossy();
     let old_users = restored.stale_auth_time.map(format_time);
     if is_json {
         let restored = json!({
             field: dir,
-            "timeline": found.timeline.name.to_string(),
+            "timeline": resolved.timeline.name.to_string(),
             "revision": revision,
             "compactRevision": restored.floor,
             "damagedBases": restored.damaged_bases,
@@ -219,49 +239,49 @@ fn leases_text(unknown_leases: usize) -> String {
 }
 
 fn into_cluster(
-    given: &ParsedArguments,
-    wanted: RevisionSpec,
+    args: &ParsedArguments,
+    revision_spec: RevisionSpec,
     keys: KeyRange,
     is_json: bool,
 ) -> Result<String, Failure> {
-    let access = client_config(given)?;
-    if let Some(name) =
-        first_given(given, &DIRECTORY_FLAGS).or(first_given(given, &[SNAPSHOT.spec, COMPACT.spec]))
+    let access = client_config(args)?;
+    if let Some(name) = first_specified(args, &DIRECTORY_FLAGS)
+        .or(first_specified(args, &[SNAPSHOT.spec, COMPACT.spec]))
     {
         let text = format!(
-            "--{name} is for a directory, but single keys are restored into a running cluster"
+            "--{name} applies only to a data directory, but --prefix and --only-key restore into a running cluster"
         );
         return Err(bad_arguments(&text));
     }
-    let apply = given.get(&APPLY);
-    let shown = i64::try_from(given.get(&SHOWN)).ok().filter(|revision| *revision > 0);
-    if shown.is_some() && !apply {
+    let apply = args.get(&APPLY);
+    let preview_revision = i64::try_from(args.get(&SHOWN)).ok().filter(|revision| *revision > 0);
+    if preview_revision.is_some() && !apply {
         return Err(bad_arguments("--shown needs --apply"));
     }
-    let is_one = given.has(&ONLY_KEY);
-    let mut choose = |difference: &Difference| print_and_select(difference, is_one, is_json);
-    let (found, restored) = with_backup(given, async |backup| {
-        let found = wanted.resolve(&backup).await?;
-        let name = found.timeline.name;
+    let is_single_key = args.has(&ONLY_KEY);
+    let mut choose = |difference: &Difference| print_and_select(difference, is_single_key, is_json);
+    let (resolved, restored) = with_backup(args, async |backup| {
+        let resolved = revision_spec.resolve(&backup).await?;
+        let name = resolved.timeline.name;
         let id = cluster_id(&access).await;
         let id = id.map_err(|error| format!("cannot use the cluster: {error}"))?;
-        if id != name.cluster && given.text(&TIMELINE).is_empty() {
+        if id != name.cluster && args.text(&TIMELINE).is_empty() {
             return Err(format!(
                 "the backup belongs to cluster {:x}, not to cluster {id:x}; to restore its keys there anyway, add \
                  --timeline {name}",
                 name.cluster
             ));
         }
-        let view = View::at(&backup, &found.timeline, found.revision, keys, &temp_dir()).await;
+        let view =
+            View::at(&backup, &resolved.timeline, resolved.revision, keys, &temp_dir()).await;
         let view = view.map_err(message)?;
         show::warn_of_damage(&view);
         let restored =
-            restore_keys(&view, &access, KeysPlan { preview_revision: shown, apply }, &mut choose)
-                .await;
-        Ok::<_, String>((found, restored.map_err(|error| error.to_string())?))
+            restore_keys(&view, &access, KeysPlan { preview_revision, apply }, &mut choose).await;
+        Ok::<_, String>((resolved, restored.map_err(|error| error.to_string())?))
     })?;
     eprint!("{}", leases_text(restored.unknown_leases));
-    Ok(if is_json { String::new() } else { keys_text(&found, restored, apply, is_one) })
+    Ok(if is_json { String::new() } else { keys_text(&resolved, restored, apply, is_single_key) })
 }
 
 /// Prints the action for a key, and returns whether to restore the key. A lock is restored only if the user specified
@@ -284,15 +304,15 @@ fn print_and_select(difference: &Difference, is_named: bool, is_json: bool) -> b
 }
 
 fn keys_text(
-    found: &ResolvedRevision,
+    resolved: &ResolvedRevision,
     restored: KeysRestored,
     apply: bool,
-    is_one: bool,
+    is_single_key: bool,
 ) -> String {
-    let from = found.revision;
+    let from = resolved.revision;
     let KeysRestored { revision, keys, has_keys, .. } = restored;
     match keys {
-        0 if !has_keys && is_one => {
+        0 if !has_keys && is_single_key => {
             format!("nothing to restore: neither the cluster nor revision {from} has this key\n")
         }
         0 if !has_keys => {
@@ -303,8 +323,8 @@ fn keys_text(
         0 if restored.skipped > 0 => {
             format!("nothing to restore: only the skipped keys differ from revision {from}\n")
         }
-        0 if found.end.is_some() => format!(
-            "nothing to restore: all keys are as at revision {from}, the last one in the backup; --at or --revision names an earlier one\n"
+        0 if resolved.end.is_some() => format!(
+            "nothing to restore: all keys are as at revision {from}, the last one in the backup; use --at or --revision to select an earlier one\n"
         ),
         0 => format!("nothing to restore: all keys are as at revision {from}\n"),
         1 if apply => format!("restored 1 key as it was at revision {from}\n"),

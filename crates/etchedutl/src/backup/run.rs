@@ -38,15 +38,15 @@ flags! {
 
 pub(super) const FLAGS: [FlagSpec; 21] = concat_flags(&[&OWN_FLAGS, &access::FLAGS]);
 
-pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let location = required(given, &TO)?;
-    let access = client_config(given)?;
-    let encryption = encryption(given)?;
-    let interval = interval(given)?;
-    let metrics = Some(given.text(&METRICS)).filter(|text| !text.is_empty()).map(str::to_owned);
+pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let location = required(args, &TO)?;
+    let access = client_config(args)?;
+    let encryption = encryption(args)?;
+    let interval = interval(args)?;
+    let metrics = Some(args.text(&METRICS)).filter(|text| !text.is_empty()).map(str::to_owned);
     // Pruning is disabled if both flags are zero or unset.
-    let prunes = [HOURLY, DAILY].iter().any(|flag| given.get(flag) > 0);
-    let keep = prunes.then(|| prune::retention(given));
+    let prunes = [HOURLY, DAILY].iter().any(|flag| args.get(flag) > 0);
+    let keep = prunes.then(|| prune::retention(args));
     let settings = Settings {
         access,
         repository: location.to_owned(),
@@ -56,29 +56,30 @@ pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
         retention: keep,
     };
     super::allocator::disable_purge_delay();
-    etched_backup::run(&settings, &mut crate::plain::note)
+    etched_backup::run(&settings, &mut crate::sanitize::note)
         .map_err(|error| Failure::Failed(error.to_string()))?;
     Ok(String::new())
 }
 
 /// Rejects an empty flag, so that an unset shell variable cannot disable encryption.
-fn encryption(given: &ParsedArguments) -> Result<Encryption, Failure> {
-    let Some(flag) = [RECIPIENT, RECIPIENTS_FILE].into_iter().find(|flag| given.has(flag)) else {
+fn encryption(args: &ParsedArguments) -> Result<Encryption, Failure> {
+    let Some(flag) = [RECIPIENT, RECIPIENTS_FILE].into_iter().find(|flag| args.has(flag)) else {
         return Ok(Encryption::default());
     };
-    let mut keys = given.get(&RECIPIENT);
-    for path in given.get(&RECIPIENTS_FILE) {
+    let mut keys = args.get(&RECIPIENT);
+    for path in args.get(&RECIPIENTS_FILE) {
         let text = key_file(&RECIPIENTS_FILE, &path)?;
-        let wrong = |reason| Failure::BadArguments(format!("--{}: {reason}", RECIPIENTS_FILE.name));
-        Encryption::for_recipients(&text).map_err(wrong)?;
+        let flag_failure =
+            |reason| Failure::BadArguments(format!("--{}: {reason}", RECIPIENTS_FILE.name));
+        Encryption::for_recipients(&text).map_err(flag_failure)?;
         keys.push(text);
     }
-    let wrong = |reason| Failure::BadArguments(format!("--{}: {reason}", flag.name));
-    Encryption::for_recipients(&keys.join("\n")).map_err(wrong)
+    let flag_failure = |reason| Failure::BadArguments(format!("--{}: {reason}", flag.name));
+    Encryption::for_recipients(&keys.join("\n")).map_err(flag_failure)
 }
 
-fn interval(given: &ParsedArguments) -> Result<Duration, Failure> {
+fn interval(args: &ParsedArguments) -> Result<Duration, Failure> {
     let interval =
-        Some(given.get(&INTERVAL).to_duration()).filter(|interval| interval.as_secs() >= 1);
+        Some(args.get(&INTERVAL).to_duration()).filter(|interval| interval.as_secs() >= 1);
     interval.ok_or_else(|| Failure::BadArguments("--piece-interval must be at least 1s".to_owned()))
 }

@@ -9,7 +9,7 @@ use etched_console::differing_lines;
 use serde_json::json;
 
 use super::format_time;
-use crate::plain;
+use crate::sanitize;
 
 /// The words for a created, a changed and a deleted key.
 pub(super) type ChangeLabels = [&'static str; 3];
@@ -19,13 +19,13 @@ pub(super) type ChangeLabels = [&'static str; 3];
 /// # Errors
 /// The reader has closed the pipe.
 pub(super) fn print(text: &str) -> io::Result<()> {
-    io::stdout().write_all(plain::lines(text).as_bytes())
+    io::stdout().write_all(sanitize::lines(text).as_bytes())
 }
 
 /// Formats a key. Control characters are escaped, because the terminal could interpret them.
 pub(super) fn key(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
-        Ok(text) if !text.contains(char::is_control) => plain::line(text),
+        Ok(text) if !text.contains(char::is_control) => sanitize::line(text),
         _ => key.escape_ascii().to_string(),
     }
 }
@@ -34,7 +34,7 @@ pub(super) fn key(key: &[u8]) -> String {
 pub(super) fn warn_of_damage(view: &View) {
     view.damages()
         .iter()
-        .for_each(|reason| plain::note(&format!("another base was used, because {reason}")));
+        .for_each(|reason| sanitize::note(&format!("another base was used, because {reason}")));
 }
 
 /// Formats the number of differing keys.
@@ -56,14 +56,14 @@ pub(super) fn indent<'l>(text: &mut String, lines: impl IntoIterator<Item = &'l 
     }
 }
 
-/// Formats a differing key as text. `when` holds the revision and time of its last change, if known.
+/// Formats a differing key as text. `changed_at` holds the revision and time of its last change, if known.
 pub(super) fn difference(
     difference: &Difference,
     words: ChangeLabels,
-    when: Option<(i64, Option<Millis>)>,
+    changed_at: Option<(i64, Option<Millis>)>,
 ) -> String {
     let mut text = format!("{} {}", words[label_index(difference)], key(&difference.kv().key));
-    if let Some((revision, at)) = when {
+    if let Some((revision, at)) = changed_at {
         text += &format!(", revision {revision}");
         text += &at.map(|at| format!(" at {}", format_time(at))).unwrap_or_default();
     }
@@ -82,14 +82,14 @@ pub(super) fn difference(
 pub(super) fn difference_as_json(
     difference: &Difference,
     words: ChangeLabels,
-    when: Option<(i64, Option<Millis>)>,
+    changed_at: Option<(i64, Option<Millis>)>,
 ) -> String {
     let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| base64(&kv.value));
     let line = json!({
         "key": base64(&difference.kv().key),
         "change": words[label_index(difference)],
-        "revision": when.map(|(revision, _)| revision),
-        "time": when.and_then(|(_, at)| at).map(format_time),
+        "revision": changed_at.map(|(revision, _)| revision),
+        "time": changed_at.and_then(|(_, at)| at).map(format_time),
         "old": value(&difference.old),
         "new": value(&difference.new),
     });

@@ -9,7 +9,7 @@ use etched_cli::go_values::GoDuration;
 use serde_json::json;
 
 use super::{FROM, IDENTITY, TIMELINE, format_time, is_json, with_backup};
-use crate::{Failure, plain};
+use crate::{Failure, sanitize};
 
 flags! {
     pub(super) const FLAGS;
@@ -26,14 +26,14 @@ flags! {
 /// Maximum time by which the writer's clock may be ahead of the local clock.
 const AHEAD_MAX: Millis = 10_000;
 
-pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let is_json = is_json(given)?;
-    let depth = if given.get(&QUICK) { CheckDepth::Names } else { CheckDepth::Contents };
+pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let is_json = is_json(args)?;
+    let depth = if args.get(&QUICK) { CheckDepth::Names } else { CheckDepth::Contents };
     // Read the clock first, because the backup keeps advancing during the check.
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_millis()).unwrap_or(i64::MAX);
-    let began = std::time::Instant::now();
-    let checked = with_backup(given, async |backup| health(&backup, depth).await)?;
+    let started_at = std::time::Instant::now();
+    let checked = with_backup(args, async |backup| health(&backup, depth).await)?;
     let Health {
         revision,
         until,
@@ -43,12 +43,13 @@ pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
         ..
     } = checked;
     if has_old_users {
-        eprintln!("warning: a change of users, roles or passwords is missing from the backup");
+        eprintln!("warning: a change to users, roles or passwords is missing from the backup");
     }
-    let ahead = until - now - Millis::try_from(began.elapsed().as_millis()).unwrap_or_default();
+    let ahead =
+        until - now - Millis::try_from(started_at.elapsed().as_millis()).unwrap_or_default();
     let behind = (now - until).max(0);
     let until = format_time(until);
-    let max = given.get(&MAX_BEHIND).0 / 1_000_000;
+    let max = args.get(&MAX_BEHIND).0 / 1_000_000;
     let seconds = behind / 1000;
     if behind > max {
         return Err(Failure::Failed(format!(
@@ -57,15 +58,18 @@ pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
     }
     if ahead > AHEAD_MAX.max(max) {
         return Err(Failure::Failed(format!(
-            "the backup ends at {until}, {} s in the future: a clock is wrong, so its age is not known",
+            "the backup ends at {until}, {} s in the future: its age is unknown; check the system clocks",
             ahead / 1000
         )));
     }
     if ahead > AHEAD_MAX {
-        eprintln!("warning: the clock of the backup is {} s ahead of this one", ahead / 1000);
+        eprintln!(
+            "warning: the clock of the backup is {} s ahead of this machine's clock",
+            ahead / 1000
+        );
     }
     for reason in &damaged_bases {
-        plain::note(&format!("warning: a restore needs an older base, because {reason}"));
+        sanitize::note(&format!("warning: a restore needs an older base, because {reason}"));
     }
     Ok(match is_json {
         true => {

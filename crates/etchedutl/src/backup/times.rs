@@ -4,7 +4,7 @@ use jiff::civil::{Date, Time};
 use jiff::tz::{Offset, TimeZone};
 use jiff::{Timestamp, ZonedDateTime};
 
-const FORMAT_HINT: &str = "write 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970";
+const FORMAT_HINT: &str = "use a format such as 2026-12-24T10:42:00Z, \"2026-12-24 10:42 UTC\", 9:05, \"yesterday 14:00\", \"5m ago\" or seconds since 1970";
 /// The minimum number of digits in a Unix timestamp. A shorter number is more likely to be a revision.
 const SECONDS_DIGITS: usize = 10;
 
@@ -32,12 +32,12 @@ impl TimeArgument {
         {
             if digits == text && digits.find('.').unwrap_or(digits.len()) < SECONDS_DIGITS {
                 return Err(
-                    "a revision belongs in --revision, and a time of day is written as 9:05",
+                    "use --revision for a revision, or a format such as 9:05 for a time of day",
                 );
             }
             let since = format!("{digits}s").parse().map_err(|_| FORMAT_HINT)?;
             let timestamp = Timestamp::from_duration(since)
-                .map_err(|_| "as seconds since 1970, it is too large")?;
+                .map_err(|_| "it is too large for a Unix timestamp in seconds")?;
             return Ok(Self { timestamp, offset: Offset::UTC, is_absolute: true });
         }
         if text.ends_with("ago") {
@@ -103,9 +103,9 @@ impl TimeArgument {
             Some(2) => clock.parse().map_err(|_| FORMAT_HINT)?,
             _ => return Err(FORMAT_HINT),
         };
-        let named = time_zone(zone.trim())?;
-        let is_fixed = date.is_some() && named.is_some();
-        let now = now.with_time_zone(named.unwrap_or_else(|| now.time_zone().clone()));
+        let named_zone = time_zone(zone.trim())?;
+        let is_fixed = date.is_some() && named_zone.is_some();
+        let now = now.with_time_zone(named_zone.unwrap_or_else(|| now.time_zone().clone()));
         let is_yesterday = days_back.map_or(clock > now.time(), |days| days == 1);
         let day = if is_yesterday {
             now.date().yesterday().map_err(|_| FORMAT_HINT)?
@@ -114,8 +114,8 @@ impl TimeArgument {
         };
         let time =
             now.time_zone().to_ambiguous_zoned_datetime(date.unwrap_or(day).to_datetime(clock));
-        let twice = "this local time is skipped or repeated in this time zone: add the offset, such as +0100";
-        Ok(Self::from_zoned(&time.unambiguous().map_err(|_| twice)?, is_fixed))
+        let ambiguous = "this local time is skipped or repeated in this time zone: add the offset, such as +0100";
+        Ok(Self::from_zoned(&time.unambiguous().map_err(|_| ambiguous)?, is_fixed))
     }
 }
 
@@ -198,13 +198,13 @@ mod tests {
                 "{text}"
             );
         }
-        let shown = TimeArgument::parse("9:05", &now()).unwrap().to_string();
-        assert_eq!(shown, "2026-12-24T09:05:00+01:00 (2026-12-24T08:05:00Z)");
+        let formatted = TimeArgument::parse("9:05", &now()).unwrap().to_string();
+        assert_eq!(formatted, "2026-12-24T09:05:00+01:00 (2026-12-24T08:05:00Z)");
     }
 
     #[test]
     fn no_part_of_a_time_is_ignored() {
-        for wrong in [
+        for invalid in [
             "",
             "5m",
             "yesterday",
@@ -222,12 +222,12 @@ mod tests {
             "24.12.2026 10:42",
             "2026-12-24T10:42:00+05:00[+01:00]",
         ] {
-            assert!(TimeArgument::parse(wrong, &now()).is_err(), "{wrong}");
+            assert!(TimeArgument::parse(invalid, &now()).is_err(), "{invalid}");
         }
         let berlin = now().with_time_zone(TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap());
-        for twice_or_never in ["2026-10-25 2:30", "2026-03-29 2:30"] {
+        for ambiguous_or_skipped in ["2026-10-25 2:30", "2026-03-29 2:30"] {
             assert!(
-                TimeArgument::parse(twice_or_never, &berlin)
+                TimeArgument::parse(ambiguous_or_skipped, &berlin)
                     .unwrap_err()
                     .contains("add the offset")
             );

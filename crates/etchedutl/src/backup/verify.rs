@@ -15,7 +15,7 @@ use super::moment::clock_overlap_warning;
 use super::{FROM, IDENTITY, TIMELINE, format_time, format_time_ceil, is_json, show, with_backup};
 use crate::access::{self, explicit_client_config};
 use crate::usage::concat_flags;
-use crate::{Failure, plain};
+use crate::{Failure, sanitize};
 
 flags! {
     const OWN_FLAGS;
@@ -31,15 +31,15 @@ flags! {
 
 pub(super) const FLAGS: [FlagSpec; 19] = concat_flags(&[&OWN_FLAGS, &access::FLAGS]);
 
-pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let is_json = is_json(given)?;
-    let access = explicit_client_config(given)?;
-    let revision = Some(i64::try_from(given.get(&REVISION)).unwrap_or(i64::MAX))
+pub(super) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let is_json = is_json(args)?;
+    let access = explicit_client_config(args)?;
+    let revision = Some(i64::try_from(args.get(&REVISION)).unwrap_or(i64::MAX))
         .filter(|revision| *revision > 0);
-    let verified = with_backup(given, async |backup| {
+    let verified = with_backup(args, async |backup| {
         // Verify this revision first, because the cluster may compact it while the bases are being restored.
         let verified = verify(&backup, revision, access.as_ref()).await;
-        if given.get(&ALL) {
+        if args.get(&ALL) {
             verify_all_bases(&backup, is_json).await?;
         }
         verified.map_err(|error| error.to_string())
@@ -53,7 +53,7 @@ pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
         until,
     } = verified;
     if has_old_users {
-        eprintln!("warning: a change of users, roles or passwords is missing from the backup");
+        eprintln!("warning: a change to users, roles or passwords is missing from the backup");
     }
     if let Some(later) = later_revision {
         eprintln!("warning: the backup is behind the cluster, which has reached revision {later}");
@@ -71,15 +71,15 @@ pub(super) fn run(given: &ParsedArguments) -> Result<String, Failure> {
         });
         return Ok(format!("{verified}\n"));
     }
-    let compared = match is_compared {
+    let comparison = match is_compared {
         true => "the cluster has the same hash",
-        false => "it was not compared with a cluster, because there is no --endpoints",
+        false => "it was not compared with a cluster, because --endpoints was not specified",
     };
     let end = until.filter(|_| !is_compared).map(format_time).map_or_else(String::new, |until| {
         format!("the backup ends at {until}; it cannot show whether the cluster changed later\n")
     });
     Ok(format!(
-        "revision {} can be restored; its hash is {}\n{compared}\n{end}",
+        "revision {} can be restored; its hash is {}\n{comparison}\n{end}",
         hash.revision, hash.hash
     ))
 }
@@ -131,7 +131,7 @@ async fn verify_all_bases(backup: &Backup, is_json: bool) -> Result<(), String> 
         // An unreadable base is reported separately, and must not abort the report.
         match uncertain_auth_ranges(backup, timeline).await {
             Ok(ranges) => report_users(timeline, &ranges),
-            Err(error) => plain::note(&format!(
+            Err(error) => sanitize::note(&format!(
                 "warning: the users of {} were not checked: {error}",
                 timeline.name
             )),
@@ -159,7 +159,7 @@ fn report_users(timeline: &Timeline, ranges: &[(Millis, Millis)]) {
         let since = format_time(since);
         let until = format_time_ceil(until);
         eprintln!(
-            "warning: timeline {name}: a change of users or roles between {since} and {until} is missing, so a \
+            "warning: timeline {name}: a change to users or roles between {since} and {until} is missing, so a \
              restore to that time may have the wrong users or roles"
         );
     }
@@ -204,21 +204,22 @@ fn report_lost_timelines(backup: &Backup) -> bool {
             "timeline {name} is missing, with its data until {until}; if it was removed on purpose, remove {notes} too"
         );
     }
-    for cluster in backup.timelines.chunk_by(|one, two| one.name.cluster == two.name.cluster) {
+    for cluster in backup.timelines.chunk_by(|left, right| left.name.cluster == right.name.cluster)
+    {
         let first = cluster[0].name;
         if first.serial > 1 && backup.lost.is_empty() {
             eprintln!(
-                "the timelines before {first} were not checked: they are pruned, missing or not chosen"
+                "the timelines before {first} were not checked: they are pruned, missing or not selected"
             );
         }
     }
     let mut is_lost = !backup.lost.is_empty();
-    for two in backup.timelines.windows(2).filter(|two| !two[0].bases.is_empty()) {
-        let older = two[0].name;
-        let newer = two[1].name;
+    for right in backup.timelines.windows(2).filter(|right| !right[0].bases.is_empty()) {
+        let older = right[0].name;
+        let newer = right[1].name;
         if older.cluster == newer.cluster
             && newer.serial - older.serial > 1
-            && !two[1].follows(older)
+            && !right[1].follows(older)
         {
             eprintln!("a timeline between {older} and {newer} is missing");
             is_lost = true;
@@ -228,7 +229,7 @@ fn report_lost_timelines(backup: &Backup) -> bool {
 }
 
 fn gap_text(timeline: &Timeline, Gap { first, last, kind }: Gap) -> String {
-    let what = match kind {
+    let description = match kind {
         GapKind::Lost => "are missing, and cannot be restored",
         GapKind::Pruned => "were pruned; a loss within this range cannot be detected",
         GapKind::Skipped => "are missing: the cluster compacted them before they were backed up",
@@ -240,5 +241,5 @@ fn gap_text(timeline: &Timeline, Gap { first, last, kind }: Gap) -> String {
             "are missing from the pieces: --revision finds them, but --at does not"
         }
     };
-    format!("timeline {}: revisions {first} to {last} {what}", timeline.name)
+    format!("timeline {}: revisions {first} to {last} {description}", timeline.name)
 }

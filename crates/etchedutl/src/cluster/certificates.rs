@@ -54,9 +54,9 @@ impl CertPaths {
         self.read_key()
     }
 
-    fn write(&self, made: Result<rcgen::Certificate, rcgen::Error>) -> Result<(), Failure> {
-        let made = made.map_err(|error| failure(&self.certificate, error))?;
-        files::write(&self.certificate, PUBLIC_MODE, &made.pem())
+    fn write(&self, issued: Result<rcgen::Certificate, rcgen::Error>) -> Result<(), Failure> {
+        let issued = issued.map_err(|error| failure(&self.certificate, error))?;
+        files::write(&self.certificate, PUBLIC_MODE, &issued.pem())
     }
 }
 
@@ -108,24 +108,25 @@ pub(super) fn issue(
     let ca = CertInfo::read(&authority.certificate)?;
     let ca_key = authority.read_key()?;
     if ca.public_key != ca_key.subject_public_key_info() {
-        return Err(failure(&authority.key, "this is not the key of the CA"));
+        return Err(failure(&authority.key, "the key does not match the CA certificate"));
     }
     if ca.expiry < Timestamp::now() {
         let text = "the CA has expired: run etchedutl cluster change-ca";
         return Err(failure(&authority.certificate, text));
     }
     let serves = (!hosts.is_empty()).then_some(ExtendedKeyUsagePurpose::ServerAuth);
-    let mut own = parameters(None, hosts, days)?;
-    own.distinguished_name.push(kind, name);
-    own.not_after =
-        own.not_after.min(OffsetDateTime::UNIX_EPOCH + Duration::seconds(ca.expiry.as_second()));
-    own.is_ca = IsCa::ExplicitNoCa;
-    own.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    own.extended_key_usages =
+    let mut subject = parameters(None, hosts, days)?;
+    subject.distinguished_name.push(kind, name);
+    subject.not_after = subject
+        .not_after
+        .min(OffsetDateTime::UNIX_EPOCH + Duration::seconds(ca.expiry.as_second()));
+    subject.is_ca = IsCa::ExplicitNoCa;
+    subject.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    subject.extended_key_usages =
         serves.into_iter().chain([ExtendedKeyUsagePurpose::ClientAuth]).collect();
-    own.use_authority_key_identifier_extension = true;
+    subject.use_authority_key_identifier_extension = true;
     let issuer = Issuer::new(parameters(ca.common_name.as_deref(), Vec::new(), days)?, ca_key);
-    pair.write(own.signed_by(&pair.load_or_create_key()?, &issuer))
+    pair.write(subject.signed_by(&pair.load_or_create_key()?, &issuer))
 }
 
 fn parameters(
@@ -150,8 +151,8 @@ fn parameters(
 
 fn random() -> Result<[u8; 16], Failure> {
     let mut bytes = [0; 16];
-    let filled = getrandom::fill(&mut bytes).map(|()| bytes);
-    filled.map_err(|error| Failure::Failed(format!("the system gives no random numbers: {error}")))
+    let result = getrandom::fill(&mut bytes).map(|()| bytes);
+    result.map_err(|error| Failure::Failed(format!("cannot generate random numbers: {error}")))
 }
 
 /// 128 random bits, as 32 hexadecimal digits.

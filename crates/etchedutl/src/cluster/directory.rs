@@ -98,31 +98,32 @@ impl ClusterDir {
     }
 
     /// Writes all files according to the plan. Issues missing certificates, and renews the certificates of each member
-    /// or client for whose name `renews` returns true.
-    pub(super) fn save(&self, renews: impl Fn(&str) -> bool) -> Result<(), Failure> {
+    /// or client for whose name `should_renew` returns true.
+    pub(super) fn save(&self, should_renew: impl Fn(&str) -> bool) -> Result<(), Failure> {
         self.plan.check()?;
         // Save the last member first, since it may be new. If its certificate cannot be issued, the other members'
         // settings must not refer to it.
         for member in self.plan.members.iter().rev() {
-            self.save_member(member, renews(&member.name))?;
+            self.save_member(member, should_renew(&member.name))?;
         }
         for client in self.plan.all_clients() {
-            self.save_client(&client, renews(&client.name))?;
+            self.save_client(&client, should_renew(&client.name))?;
         }
         for (name, text) in settings::procedures(&self.plan) {
             files::write(&self.path.join(name), PUBLIC_MODE, &text)?;
         }
-        let text = serde_json::to_string_pretty(&self.plan).expect("it has only texts and numbers");
+        let text = serde_json::to_string_pretty(&self.plan)
+            .expect("the plan contains only strings and numbers");
         files::write(&self.path.join(PLAN), PUBLIC_MODE, &(text + "\n"))
     }
 
-    fn save_member(&self, member: &Member, renews: bool) -> Result<(), Failure> {
+    fn save_member(&self, member: &Member, should_renew: bool) -> Result<(), Failure> {
         let directory = self.member_dir(&member.name);
         // Client names cannot contain a space, so a member is never mistaken for a user.
         let common_name = format!("member {}", member.name);
         for (kind, name, bundle) in [(CLIENT, "server", "ca.crt"), (PEER, "peer", "peer-ca.crt")] {
             let pair = CertPaths::new(&directory, name);
-            if renews || !pair.exists() {
+            if should_renew || !pair.exists() {
                 self.issue(kind, &pair, (DnType::CommonName, &common_name), hosts(member, kind))?;
             }
             self.write_ca_bundle(kind, &directory.join(bundle))?;
@@ -147,17 +148,17 @@ impl ClusterDir {
         )
     }
 
-    fn save_client(&self, client: &Client, renews: bool) -> Result<(), Failure> {
+    fn save_client(&self, client: &Client, should_renew: bool) -> Result<(), Failure> {
         let directory = self.client_dir(&client.name);
         let directory = std::path::absolute(&directory).map_err(io_error(&directory))?;
         let pair = CertPaths::new(&directory, "client");
         let trusted = directory.join("ca.crt");
-        if renews || !pair.exists() {
+        if should_renew || !pair.exists() {
             // etcd treats a common name as a user name, so the name of any other client is stored in the organizational
             // unit. Expiry warnings find the name there too.
-            let place =
+            let name_attribute =
                 if client.is_user { DnType::CommonName } else { DnType::OrganizationalUnitName };
-            self.issue(CLIENT, &pair, (place, &client.name), Vec::new())?;
+            self.issue(CLIENT, &pair, (name_attribute, &client.name), Vec::new())?;
         }
         self.write_ca_bundle(CLIENT, &trusted)?;
         let variables = settings::client_env(&self.plan, &trusted, &pair);
@@ -212,7 +213,7 @@ impl ClusterDir {
         pairs.extend(
             self.plan
                 .all_clients()
-                .map(|one| CertPaths::new(&self.client_dir(&one.name), "client")),
+                .map(|client| CertPaths::new(&self.client_dir(&client.name), "client")),
         );
         pairs
     }

@@ -46,10 +46,10 @@ pub(super) fn create_private_dir(path: &Path) -> Result<(), Failure> {
 /// Writes a file, unless it already has these contents. `mode` applies to a new file, and to one whose owner cannot be
 /// kept.
 pub(super) fn write(path: &Path, mode: u32, text: &str) -> Result<(), Failure> {
-    if read(path).is_ok_and(|present| present == text) {
+    if read(path).is_ok_and(|existing| existing == text) {
         return Ok(());
     }
-    let directory = path.parent().expect("each file is in the cluster's folder");
+    let directory = path.parent().expect("each file is inside the cluster directory");
     create_private_dir(directory)?;
     let new = directory.join(".unfinished");
     let replace = || {

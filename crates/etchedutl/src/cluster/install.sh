@@ -19,8 +19,8 @@ check_file() {
                 fail "/etc/etched/$1 contains a different key. If this is the right machine, move /etc/etched away." ;;
         ca-step)
             [ "$(cat "/etc/etched/$1")" -le "$2" ] ||
-                fail "this copy of the cluster directory is older than a change of the CAs. Use the current one.
-To go back to the former CAs, which locks out clients of the newer ones, delete /etc/etched/$1 on all machines." ;;
+                fail "this copy of the cluster directory predates the last CA rotation. Use the current one.
+To revert to the previous CAs, which locks out clients of the newer ones, delete /etc/etched/$1 on all machines." ;;
     esac
 }
 
@@ -55,7 +55,7 @@ main() {
     case $* in '' | start | check | 'check start') ;; *) fail "the only arguments are check and start." ;; esac
     only_check=
     if [ "${1:-}" = check ]; then only_check=yes; shift; fi
-    id etched >/dev/null || fail "install the package of etched first."
+    id etched >/dev/null || fail "install the etched package first."
     each_file check_file
     # A server with data ignores the list of members, and does not create the user root.
     if [ "$*" = start ] && [ -e /var/lib/etched/member/snap ] && [ ! -e /etc/etched/peer.key ]; then

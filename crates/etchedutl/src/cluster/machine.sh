@@ -29,14 +29,14 @@ locate() {
     [ "$data" != /var/lib/etched ] || [ -e $data ] || install -d -m 700 -o etched -g etched $data
     for path in "$data" ${log:+"$log"}; do
         case $path in /*) ;; *) fail "$path is not an absolute path." ;; esac
-        [ -d "$path" ] || fail "there is no directory $path. Mount its volume, or run: install -d -m 700 -o etched -g etched $path"
+        [ -d "$path" ] || fail "the directory $path does not exist. Mount its volume, or run: install -d -m 700 -o etched -g etched $path"
     done
 }
 
 check_layout() {
     for path in "$data/member" "$data/member/snap" "$data/member/wal"; do
         if [ -L "$path" ] || mountpoint -q "$path" 2>/dev/null; then
-            fail "$path is a link or a mount point. Use the volume for $data, or name it in ETCD_WAL_DIR."
+            fail "$path is a link or a mount point. Mount the volume at $data instead, or specify it in ETCD_WAL_DIR."
         fi
     done
 }
@@ -76,7 +76,7 @@ check_wiped() {
     unit >/dev/null || fail "cannot read the unit."
     [ ! -e $settings ] || cat $settings >/dev/null
     if unit | grep '^ *EnvironmentFile *= *[^ ]' | grep -qv "= *-\?$settings *\$"; then
-        fail "the unit has settings outside $settings, which may name other directories."
+        fail "the unit has settings outside $settings, which may specify other directories."
     fi
     locate
     for path in "$data" ${log:+"$log"} /var/lib/etched; do
@@ -136,7 +136,7 @@ compare() {
     prepare
     for argument; do
         shift
-        case $argument in /*) [ -e "$argument" ] || fail "there is no $argument." ;; esac
+        case $argument in /*) [ -e "$argument" ] || fail "$argument does not exist." ;; esac
         # etchedutl recover looks for the log in a given directory, and puts no new data below it. So it gets links.
         if [ "${argument%/}" = "$data" ]; then
             argument=$data/this-member
@@ -203,7 +203,7 @@ refuse_data_without_tls() {
     case $(setting listen-peer-urls LISTEN_PEER_URLS) in *https:*) return 0 ;; esac
     data=$(setting data-dir DATA_DIR)
     [ ! -e "${data:-/var/lib/etched}/member/snap" ] || fail "this machine has data, but no TLS between members. Run manage.sh add-tls.
-If the data were made for this member's URL with https, run its install.sh on the machine."
+If the data was created for this member's https URL, run its install.sh on the machine."
 }
 
 # The stages in which a running cluster gets TLS:
@@ -213,7 +213,7 @@ If the data were made for this member's URL with https, run its install.sh on th
 tls_reached() {
     locate
     if unit | sed -E 's/--?(data|wal)-dir//g' | grep -Eq -- ' --?(name|listen|advertise|initial|peer|cert|key|trusted|client)[-=]| --name '; then
-        fail "the unit has flags for names, URLs or TLS. Write them into $settings, as variables."
+        fail "the unit has flags for names, URLs or TLS. Move them to $settings as environment variables."
     fi
     if [ -e /etc/etched/tls-stage ]; then
         cat /etc/etched/tls-stage

@@ -18,6 +18,7 @@ use std::path::Path;
 
 use etched_cli::cobra::{Flag, ParsedArguments};
 use etched_cli::flags;
+use etched_status::shell_quote;
 
 use crate::Failure;
 use crate::output::Format;
@@ -59,52 +60,52 @@ pub(crate) const CLUSTER: Command = Command {
             "add-client <name>",
             "Create a client certificate",
             &[DIR.spec, NO_USER.spec],
-            |given| run(Action::AddClient, given),
+            |args| run(Action::AddClient, args),
         ),
         Command::new(
             "add-member <name>=<host>[,<host>...]",
             "Create the files for an additional member",
             &[DIR.spec],
-            |given| run(Action::AddMember, given),
+            |args| run(Action::AddMember, args),
         ),
         Command::new(
             "change-ca trust|sign|finish",
             "Replace both CAs in three steps",
             &[DIR.spec],
-            |given| run(Action::ChangeCa, given),
+            |args| run(Action::ChangeCa, args),
         ),
         Command::new(
             "init <name>=<host>[,<host>...]...",
             "Create the files for a new cluster",
             &[DIR.spec, DAYS.spec, CLIENT_PORT.spec, PEER_PORT.spec, FINISH.spec],
-            |given| run(Action::Init, given),
+            |args| run(Action::Init, args),
         ),
-        Command::new("list", "Show when each certificate expires", &[DIR.spec], |given| {
-            run(Action::List, given)
+        Command::new("list", "Show when each certificate expires", &[DIR.spec], |args| {
+            run(Action::List, args)
         }),
         Command::new(
             "move-member <name>=<host>[,<host>...]",
             "Change a member's addresses",
             &[DIR.spec],
-            |given| run(Action::MoveMember, given),
+            |args| run(Action::MoveMember, args),
         ),
         Command::new(
             "new-token",
             "Change the cluster token before a restore",
             &[DIR.spec],
-            |given| run(Action::NewToken, given),
+            |args| run(Action::NewToken, args),
         ),
         Command::new(
             "remove <name>...",
             "Remove members or clients from the directory",
             &[DIR.spec],
-            |given| run(Action::Remove, given),
+            |args| run(Action::Remove, args),
         ),
         Command::new(
             "renew [<name>...]",
             "Renew certificates without changing their keys",
             &[DIR.spec, RENEWED_DAYS.spec],
-            |given| run(Action::Renew, given),
+            |args| run(Action::Renew, args),
         ),
     ],
     ..Command::group(
@@ -114,29 +115,29 @@ pub(crate) const CLUSTER: Command = Command {
     )
 };
 
-const INSTALL_ALL: &str = "Install the files with manage.sh install, or with install.sh of each member. Give each client its files.\n";
+const INSTALL_ALL: &str = "Install the files with manage.sh install, or with each member's install.sh. Give each client its files.\n";
 
 /// Runs a subcommand.
 ///
 /// # Errors
 /// [`Failure`].
-fn run(action: Action, given: &ParsedArguments) -> Result<String, Failure> {
-    let path = Path::new(given.text(&DIR));
-    let format = Format::simple_or_json(given)?;
+fn run(action: Action, args: &ParsedArguments) -> Result<String, Failure> {
+    let path = Path::new(args.text(&DIR));
+    let format = Format::simple_or_json(args)?;
     if format == Format::Json && action != Action::List {
-        return Err(Failure::Format("only cluster list has the format json".to_owned()));
+        return Err(Failure::Format("only cluster list supports JSON output".to_owned()));
     }
     let mut missing = Vec::new();
     let mut open =
         || ClusterDir::open(path).inspect(|directory| missing = directory.missing_keys());
-    let summary = match (action, &given.positionals[..]) {
-        (Action::Init, []) if given.get(&FINISH) => finish_init(open()?),
-        (Action::Init, [_, ..]) if !given.get(&FINISH) => init(path, given),
+    let summary = match (action, &args.positionals[..]) {
+        (Action::Init, []) if args.get(&FINISH) => finish_init(open()?),
+        (Action::Init, [_, ..]) if !args.get(&FINISH) => init(path, args),
         (Action::AddMember, [member]) => add_member(open()?, Member::parse(member)?),
         (Action::MoveMember, [member]) => move_member(open()?, &Member::parse(member)?),
-        (Action::AddClient, [name]) => add_client(open()?, name, !given.get(&NO_USER)),
+        (Action::AddClient, [name]) => add_client(open()?, name, !args.get(&NO_USER)),
         (Action::Remove, names @ [_, ..]) => remove(open()?, names),
-        (Action::Renew, _) => renew(open()?, given),
+        (Action::Renew, _) => renew(open()?, args),
         (Action::ChangeCa, [step]) => change_ca(open()?, step),
         (Action::NewToken, []) => new_token(open()?),
         (Action::List, []) => list(&open()?, format),
@@ -151,23 +152,23 @@ fn run(action: Action, given: &ParsedArguments) -> Result<String, Failure> {
     Ok(notes.chain([summary]).collect())
 }
 
-fn number(given: &ParsedArguments, flag: &Flag<u32>) -> Result<u16, Failure> {
-    let number = u16::try_from(given.get(flag)).ok().filter(|number| *number > 0);
+fn number(args: &ParsedArguments, flag: &Flag<u32>) -> Result<u16, Failure> {
+    let number = u16::try_from(args.get(flag)).ok().filter(|number| *number > 0);
     number.ok_or_else(|| Failure::BadArguments(format!("--{} must be from 1 to 65535", flag.name)))
 }
 
-fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
+fn init(path: &Path, args: &ParsedArguments) -> Result<String, Failure> {
     let plan = Plan {
         format: plan::FORMAT,
         token: certificates::random_hex()?,
-        client_port: number(given, &CLIENT_PORT)?,
-        peer_port: number(given, &PEER_PORT)?,
-        days: number(given, &DAYS)?,
+        client_port: number(args, &CLIENT_PORT)?,
+        peer_port: number(args, &PEER_PORT)?,
+        days: number(args, &DAYS)?,
         signing_ca: 1,
         other_ca: None,
         redirects_clients: true,
         has_started: false,
-        members: given
+        members: args
             .positionals
             .iter()
             .map(|word| Member::parse(word))
@@ -176,7 +177,7 @@ fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
     };
     let directory = ClusterDir::create(path, plan)?;
     directory.save(|_| true)?;
-    let script = settings::shell_quote(&path.join("manage.sh"));
+    let script = shell_quote(&path.join("manage.sh"));
     let advice = match directory.plan.members.len() {
         2 => "Warning: two members stop serving when either one fails. Use one or three.\n",
         count if count.is_multiple_of(2) => {
@@ -184,10 +185,9 @@ fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
         }
         _ => "",
     };
-    let variables = settings::shell_quote(&directory.client_dir(plan::ROOT).join("etcdctl.env"));
+    let variables = shell_quote(&directory.client_dir(plan::ROOT).join("etcdctl.env"));
     Ok(format!(
-        "{advice}Wrote {}. It contains the private keys of the CAs: keep it secret, and keep a copy.\n\
-         Start the members, and set the variables of etcdctl:\n  sh {script} start\n  . {variables}\n",
+        "{advice}Wrote {}. It contains the private keys of the CAs: keep it secret, and keep a copy.\nStart the members, and set the environment variables for etcdctl:\n  sh {script} start\n  . {variables}\n",
         path.display()
     ))
 }
@@ -195,18 +195,18 @@ fn init(path: &Path, given: &ParsedArguments) -> Result<String, Failure> {
 fn finish_init(mut directory: ClusterDir) -> Result<String, Failure> {
     directory.plan.has_started = true;
     directory.save(|_| false)?;
-    Ok("Run install.sh of each member on its machine. No restart is needed.\n".to_owned())
+    Ok("Run each member's install.sh on its machine. No restart is needed.\n".to_owned())
 }
 
 /// Returns the shell command that installs a member's files and starts the member.
 fn start_command(directory: &ClusterDir, member: &Member) -> String {
-    let script = settings::shell_quote(&directory.member_dir(&member.name).join("install.sh"));
+    let script = shell_quote(&directory.member_dir(&member.name).join("install.sh"));
     format!("  ssh root@{} sh -s start < {script}\n", member.hosts[0])
 }
 
 /// Builds an etcdctl command for this cluster, regardless of the user's environment variables.
 fn etcdctl(directory: &ClusterDir, arguments: &str) -> String {
-    let variables = settings::shell_quote(&directory.client_dir(plan::ROOT).join("etcdctl.env"));
+    let variables = shell_quote(&directory.client_dir(plan::ROOT).join("etcdctl.env"));
     format!("(unset ETCDCTL_DISCOVERY_SRV; . {variables} && etcdctl {arguments})")
 }
 
@@ -220,13 +220,13 @@ fn add_member(mut directory: ClusterDir, member: Member) -> Result<String, Failu
     Ok(format!("Add the member, and start it. Promote it when it has caught up.\n  {add}\n{start}"))
 }
 
-fn move_member(mut directory: ClusterDir, moved: &Member) -> Result<String, Failure> {
-    let member = directory.plan.members.iter_mut().find(|member| member.name == moved.name);
-    let unknown = || Failure::BadArguments(format!("there is no member {:?}", moved.name));
-    member.ok_or_else(unknown)?.hosts.clone_from(&moved.hosts);
-    directory.save(|name| name == moved.name)?;
-    let url = moved.url(directory.plan.peer_port);
-    let start = start_command(&directory, moved);
+fn move_member(mut directory: ClusterDir, moved_member: &Member) -> Result<String, Failure> {
+    let member = directory.plan.members.iter_mut().find(|member| member.name == moved_member.name);
+    let unknown = || Failure::BadArguments(format!("there is no member {:?}", moved_member.name));
+    member.ok_or_else(unknown)?.hosts.clone_from(&moved_member.hosts);
+    directory.save(|name| name == moved_member.name)?;
+    let url = moved_member.url(directory.plan.peer_port);
+    let start = start_command(&directory, moved_member);
     let update = etcdctl(&directory, &format!("member update ID --peer-urls {url}"));
     Ok(format!("Stop the member, and then run:\n  {update}\n{start}"))
 }
@@ -261,18 +261,18 @@ fn remove(mut directory: ClusterDir, names: &[String]) -> Result<String, Failure
     ))
 }
 
-fn renew(mut directory: ClusterDir, given: &ParsedArguments) -> Result<String, Failure> {
-    let names = &given.positionals;
+fn renew(mut directory: ClusterDir, args: &ParsedArguments) -> Result<String, Failure> {
+    let names = &args.positionals;
     directory.plan.require(names)?;
-    if given.has(&RENEWED_DAYS) {
-        let days = number(given, &RENEWED_DAYS)?;
+    if args.has(&RENEWED_DAYS) {
+        let days = number(args, &RENEWED_DAYS)?;
         if names.is_empty() {
             directory.plan.days = days;
         } else {
             directory.days = Some(days);
         }
     }
-    directory.save(|name| names.is_empty() || names.iter().any(|chosen| chosen == name))?;
+    directory.save(|name| names.is_empty() || names.iter().any(|selected| selected == name))?;
     Ok(INSTALL_ALL.to_owned())
 }
 
@@ -289,7 +289,7 @@ fn change_ca(mut directory: ClusterDir, step: &str) -> Result<String, Failure> {
     Ok(match directory.plan.next_step() {
         "trust" => INSTALL_ALL.to_owned(),
         next => {
-            let path = settings::shell_quote(&directory.path);
+            let path = shell_quote(&directory.path);
             format!("{INSTALL_ALL}Only then run: etchedutl cluster change-ca {next} --dir {path}\n")
         }
     })
@@ -311,7 +311,7 @@ fn new_token(mut directory: ClusterDir) -> Result<String, Failure> {
         );
     }
     directory.save(|_| false)?;
-    Ok(note + "Run install.sh of each member on its machine, before you restore its data.\n")
+    Ok(note + "Run each member's install.sh on its machine, before you restore its data.\n")
 }
 
 fn list(directory: &ClusterDir, format: Format) -> Result<String, Failure> {

@@ -64,10 +64,11 @@ pub(super) struct Client {
 impl Member {
     /// Parses `name=host,host`.
     pub(super) fn parse(text: &str) -> Result<Self, Failure> {
-        let wrong =
+        let invalid_member =
             || format!("{text:?} is not a valid member: use NAME=HOST, such as n1=10.0.0.1");
-        let (name, hosts) = text.split_once('=').ok_or_else(|| Failure::BadArguments(wrong()))?;
-        let usual_form = |host: &str| {
+        let (name, hosts) =
+            text.split_once('=').ok_or_else(|| Failure::BadArguments(invalid_member()))?;
+        let normalise = |host: &str| {
             let host = host.trim();
             let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
             let address = bare.unwrap_or(host).parse::<IpAddr>();
@@ -75,7 +76,7 @@ impl Member {
         };
         Ok(Self {
             name: name.to_owned(),
-            hosts: hosts.split(',').map(usual_form).collect(),
+            hosts: hosts.split(',').map(normalise).collect(),
             joins: false,
         })
     }
@@ -118,7 +119,7 @@ impl Plan {
 
     /// Fails unless every name belongs to a member or a client.
     pub(super) fn require(&self, names: &[String]) -> Result<(), Failure> {
-        match names.iter().find(|name| self.names().all(|known| known != **name)) {
+        match names.iter().find(|name| self.names().all(|existing| existing != **name)) {
             Some(name) => {
                 Err(Failure::BadArguments(format!("there is no member or client {name:?}")))
             }
@@ -165,15 +166,15 @@ impl Plan {
     }
 
     pub(super) fn check(&self) -> Result<(), Failure> {
-        let refuse = |text: String| Err(Failure::BadArguments(text));
+        let reject = |text: String| Err(Failure::BadArguments(text));
         if self.members.is_empty() {
-            return refuse("a cluster needs at least one member".to_owned());
+            return reject("a cluster needs at least one member".to_owned());
         }
         if self.client_port == self.peer_port {
-            return refuse("clients and members need different ports".to_owned());
+            return reject("clients and members need different ports".to_owned());
         }
         if let Some(name) = self.names().chain([self.token.clone()]).find(|name| !is_name(name)) {
-            return refuse(format!(
+            return reject(format!(
                 "{name:?} is not a valid name: begin with a letter or a digit, and use up to {NAME_MAX} letters, \
                  digits and . _ - @ :"
             ));
@@ -182,16 +183,19 @@ impl Plan {
         let mut names = BTreeSet::new();
         let mut hosts = BTreeSet::new();
         if let Some(name) = self.names().find(|name| !names.insert(name.to_ascii_lowercase())) {
-            return refuse(format!("there is already a member or client {name:?}"));
+            return reject(format!("there is already a member or client {name:?}"));
         }
         for member in &self.members {
             if let Some(host) = member.hosts.iter().find(|host| !is_host(host)) {
-                return refuse(format!(
+                return reject(format!(
                     "{host:?} is not a valid host: specify a host name or an IP address, without a scheme or a port"
                 ));
             }
             if !member.hosts.first().is_some_and(|host| hosts.insert(host)) {
-                return refuse(format!("member {:?} needs a first host of its own", member.name));
+                return reject(format!(
+                    "member {:?} must have a first host that no other member uses, because its URLs are derived from it",
+                    member.name
+                ));
             }
         }
         Ok(())
@@ -201,7 +205,9 @@ impl Plan {
 fn is_name(name: &str) -> bool {
     name.len() <= NAME_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-@:".contains(letter))
+        && name
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "._-@:".contains(character))
 }
 
 fn is_host(host: &str) -> bool {
@@ -211,7 +217,9 @@ fn is_host(host: &str) -> bool {
     let is_label = |label: &str| {
         (1..64).contains(&label.len())
             && label.trim_matches('-') == label
-            && label.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter))
+            && label
+                .chars()
+                .all(|character| character.is_ascii_alphanumeric() || "-_".contains(character))
     };
     // An all-digit last label indicates a mistyped IP address.
     let is_number = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());

@@ -1,7 +1,8 @@
 //! Generates the environment files for members and etcdctl, and the scripts that use them.
 
-use std::ffi::OsStr;
 use std::path::Path;
+
+use etched_status::shell_quote;
 
 use super::certificates::CertPaths;
 use super::plan::{Member, Plan};
@@ -13,7 +14,7 @@ pub(super) const PASSWORD: &str = "root-password";
 pub(super) fn member_env(plan: &Plan, member: &Member) -> String {
     let client = plan.client_port;
     let peer = plan.peer_port;
-    let all = plan.members.iter().map(|one| format!("{}={}", one.name, one.url(peer)));
+    let peers = plan.members.iter().map(|other| format!("{}={}", other.name, other.url(peer)));
     let file = |name| format!("/etc/etched/{name}");
     let state = if member.joins || plan.has_started { "existing" } else { "new" };
     let variables = [
@@ -22,7 +23,7 @@ pub(super) fn member_env(plan: &Plan, member: &Member) -> String {
         ("ADVERTISE_CLIENT_URLS", member.url(client)),
         ("LISTEN_PEER_URLS", member.listen_url(peer)),
         ("INITIAL_ADVERTISE_PEER_URLS", member.url(peer)),
-        ("INITIAL_CLUSTER", all.collect::<Vec<_>>().join(",")),
+        ("INITIAL_CLUSTER", peers.collect::<Vec<_>>().join(",")),
         ("INITIAL_CLUSTER_STATE", state.to_owned()),
         ("INITIAL_CLUSTER_TOKEN", plan.token.clone()),
         ("CERT_FILE", file("server.crt")),
@@ -44,13 +45,13 @@ pub(super) fn member_env(plan: &Plan, member: &Member) -> String {
 }
 
 /// Renders a shell script that exports a client's `ETCDCTL_` variables.
-pub(super) fn client_env(plan: &Plan, trusted: &Path, own: &CertPaths) -> String {
+pub(super) fn client_env(plan: &Plan, trusted: &Path, identity: &CertPaths) -> String {
     let urls: Vec<_> = plan.members.iter().map(|member| member.url(plan.client_port)).collect();
     let variables = [
         ("ENDPOINTS", shell_quote(&urls.join(","))),
         ("CACERT", shell_quote(&trusted)),
-        ("CERT", shell_quote(&own.certificate)),
-        ("KEY", shell_quote(&own.key)),
+        ("CERT", shell_quote(&identity.certificate)),
+        ("KEY", shell_quote(&identity.key)),
     ];
     variables.map(|(name, value)| format!("export ETCDCTL_{name}={value}\n")).concat()
 }
@@ -78,14 +79,4 @@ pub(super) fn procedures(plan: &Plan) -> [(&'static str, String); 3] {
         ("machine.sh", include_str!("machine.sh").to_owned()),
         ("manage.sh", include_str!("manage.sh").to_owned()),
     ]
-}
-
-/// Quotes `text` as one shell word.
-pub(super) fn shell_quote(text: &impl AsRef<OsStr>) -> String {
-    let text = text.as_ref().to_string_lossy();
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:,@".contains(letter);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.into_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
 }

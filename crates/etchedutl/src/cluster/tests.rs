@@ -105,7 +105,7 @@ fn a_mistake_is_named_and_changes_no_file() {
         ("init b=b --peer-port 2379", "different ports"),
         ("add-member b", "use NAME=HOST"),
         ("add-member A=192.0.2.2", "already"),
-        ("add-member b=192.0.2.1", "first host of its own"),
+        ("add-member b=192.0.2.1", "first host that no other member uses"),
         ("add-member b=https://b:2380", "is not a valid host"),
         ("add-member b=192.0.2.256", "is not a valid host"),
         ("add-member b=0.0.0.0", "is not a valid host"),
@@ -119,8 +119,8 @@ fn a_mistake_is_named_and_changes_no_file() {
         ("renew --days 0", "--days must be"),
         ("change-ca finish", "the next one is trust"),
     ] {
-        let said = run(directory.path(), line).unwrap_err();
-        assert!(said.contains(error), "{line}: {said}");
+        let output = run(directory.path(), line).unwrap_err();
+        assert!(output.contains(error), "{line}: {output}");
         assert!(contents(directory.path()) == before, "{line}");
     }
 }
@@ -187,9 +187,10 @@ fn a_repeated_step_of_a_change_of_the_cas_changes_no_file() {
 #[test]
 fn only_an_even_number_of_members_causes_a_warning() {
     let members = ["a=a", "b=b", "c=c", "d=d"];
-    for (count, warns) in [(1, false), (2, true), (3, false), (4, true)] {
+    for (count, expects_warning) in [(1, false), (2, true), (3, false), (4, true)] {
         let directory = tempfile::tempdir().unwrap();
-        let said = run(directory.path(), &format!("init {}", members[..count].join(" "))).unwrap();
-        assert_eq!(said.contains("Warning"), warns, "{said}");
+        let output =
+            run(directory.path(), &format!("init {}", members[..count].join(" "))).unwrap();
+        assert_eq!(output.contains("Warning"), expects_warning, "{output}");
     }
 }

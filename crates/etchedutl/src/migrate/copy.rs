@@ -8,7 +8,7 @@ use etched_migrate::plan::{Copied, CopyError};
 use crate::Failure;
 use crate::access::client_config_for;
 use crate::output::Format;
-use crate::{plain, restore};
+use crate::{restore, sanitize};
 use etched_cli::cobra::{ArgumentError, ParsedArguments};
 use etched_cli::flags;
 
@@ -23,32 +23,32 @@ flags! {
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let data_dir = given.text(&super::DATA_DIR);
+pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let data_dir = args.text(&super::DATA_DIR);
     if data_dir.is_empty() {
         return Err(ArgumentError::Required(super::DATA_DIR.name).into());
     }
-    let format = Format::simple_or_json(given)?;
-    let access = client_config_for(given, FROM.name, given.text(&FROM))?;
-    let target = restore::plan(given, Path::new(""), 0, &single_member_cluster(given))?;
-    let follow = given.get(&FOLLOW);
-    let copied = copy_from(&access, &target, follow, &mut plain::note);
+    let format = Format::simple_or_json(args)?;
+    let access = client_config_for(args, FROM.name, args.text(&FROM))?;
+    let target = restore::plan(args, Path::new(""), 0, &single_member_cluster(args))?;
+    let follow = args.get(&FOLLOW);
+    let copied = copy_from(&access, &target, follow, &mut sanitize::note);
     let copied = copied.map_err(|error| {
         let reason = match &error {
             CopyError::Restore(error) => restore::message(error),
             error => error.to_string(),
         };
-        let reason = plain::line(&reason);
-        Failure::Failed(format!("cannot copy {} to {data_dir}: {reason}", given.text(&FROM)))
+        let reason = sanitize::line(&reason);
+        Failure::Failed(format!("cannot copy {} to {data_dir}: {reason}", args.text(&FROM)))
     })?;
     Ok(text(data_dir, &copied, format))
 }
 
 /// Returns the new cluster's configuration. The cluster starts with a single member, which the other members join
 /// later, because a separate copy for each member would end at a different revision.
-fn single_member_cluster(given: &ParsedArguments) -> String {
-    let name = given.text(&restore::NAME);
-    let urls = given.text(&restore::PEER_URLS).split(',').map(|url| format!("{name}={url}"));
+fn single_member_cluster(args: &ParsedArguments) -> String {
+    let name = args.text(&restore::NAME);
+    let urls = args.text(&restore::PEER_URLS).split(',').map(|url| format!("{name}={url}"));
     urls.collect::<Vec<_>>().join(",")
 }
 
@@ -68,7 +68,7 @@ fn text(data_dir: &str, copied: &Copied, format: Format) -> String {
             "the source has newer writes, up to revision {source}; they are not in the copy\n"
         ),
         Some(_) if *users_changed => {
-            "users, roles, authentication, alarms or leases of the source have changed after the copy; these changes are not in the copy\n"
+            "users, roles, authentication, alarms or leases changed on the source after the copy; these changes are not in the copy\n"
                 .to_owned()
         }
         Some(source) if source < revision => format!(
@@ -76,7 +76,7 @@ fn text(data_dir: &str, copied: &Copied, format: Format) -> String {
         ),
         Some(_) => "the source is still at the same revision: the copy is complete\n".to_owned(),
         None => format!(
-            "the source no longer answers; check whether it has newer writes than revision {revision}\n"
+            "the source is no longer responding; check whether it has newer writes than revision {revision}\n"
         ),
     };
     format!(

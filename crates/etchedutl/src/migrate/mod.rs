@@ -31,7 +31,7 @@ use crate::data_dir::require_store;
 use crate::output::Format;
 use crate::progress::with_progress_bar;
 use crate::usage::concat_flags;
-use crate::{Failure, access, plain, restore};
+use crate::{Failure, access, restore, sanitize};
 
 flags! {
     const OWN_FLAGS;
@@ -85,40 +85,40 @@ pub(crate) fn unsupported() -> Failure {
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    let to = given.text(&TO);
-    let checks = given.get(&CHECK);
-    let has = |flag| !given.text(flag).is_empty();
-    let rehearses = has(&rehearse::SNAPSHOT);
-    let is_in_place = given.get(&in_place::IN_PLACE);
-    for (is_wrong, text) in [
+pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    let to = args.text(&TO);
+    let checks = args.get(&CHECK);
+    let is_set = |flag| !args.text(flag).is_empty();
+    let is_rehearsal = is_set(&rehearse::SNAPSHOT);
+    let is_in_place = args.get(&in_place::IN_PLACE);
+    for (is_invalid, text) in [
         (
-            is_in_place && (!has(&TO) || has(&OUT_DIR) || has(&WAL_DIR)),
+            is_in_place && (!is_set(&TO) || is_set(&OUT_DIR) || is_set(&WAL_DIR)),
             "--in-place needs --to, and cannot be used together with --out-dir or --wal-dir",
         ),
-        (given.get(&in_place::ALL_STOPPED) && !is_in_place, "--all-stopped needs --in-place"),
+        (args.get(&in_place::ALL_STOPPED) && !is_in_place, "--all-stopped needs --in-place"),
         (
-            rehearses && (checks || has(&TO) || has(&OUT_DIR) || has(&copy::FROM)),
+            is_rehearsal && (checks || is_set(&TO) || is_set(&OUT_DIR) || is_set(&copy::FROM)),
             "--rehearse cannot be used together with --check, --from, --to or --out-dir",
         ),
-        (has(&rehearse::WORK_DIR) && !rehearses, "--work-dir needs --rehearse"),
+        (is_set(&rehearse::WORK_DIR) && !is_rehearsal, "--work-dir needs --rehearse"),
         (
-            has(&settings::FILE) && !rehearses && !checks && !has(&TO),
+            is_set(&settings::FILE) && !is_rehearsal && !checks && !is_set(&TO),
             "--settings needs --rehearse, --check or --to",
         ),
     ] {
-        if is_wrong {
+        if is_invalid {
             return Err(Failure::BadArguments(text.to_owned()));
         }
     }
-    if has(&copy::FROM) {
+    if is_set(&copy::FROM) {
         if checks || !to.is_empty() {
             let text = "--from cannot be used together with --check or --to";
             return Err(Failure::BadArguments(text.to_owned()));
         }
-        return copy::run(given);
+        return copy::run(args);
     }
-    if to.is_empty() && !checks && !rehearses {
+    if to.is_empty() && !checks && !is_rehearsal {
         return Err(unsupported());
     }
     if checks && !to.is_empty() {
@@ -126,22 +126,22 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
                     --to reads etched's";
         return Err(Failure::BadArguments(text.to_owned()));
     }
-    let out_dir = Some(&OUT_DIR).filter(|_| has(&TO) && !is_in_place);
+    let out_dir = Some(&OUT_DIR).filter(|_| is_set(&TO) && !is_in_place);
     for flag in [Some(&DATA_DIR), out_dir].into_iter().flatten() {
-        if given.text(flag).is_empty() {
+        if args.text(flag).is_empty() {
             return Err(ArgumentError::Required(flag.name).into());
         }
     }
     match Release::parse(to) {
-        _ if rehearses => rehearse::run(given, given.text(&DATA_DIR).into(), given.path(&WAL_DIR)),
-        _ if checks => check(given),
+        _ if is_rehearsal => rehearse::run(args, args.text(&DATA_DIR).into(), args.path(&WAL_DIR)),
+        _ if checks => check(args),
         Some(Release::OLDEST) => Err(Failure::BadArguments(format!(
-            "etcd 3.4 cannot apply the log of etched: save a snapshot, and use etchedutl snapshot restore --to {to}"
+            "etcd 3.4 cannot apply etched's log: save a snapshot, and use etchedutl snapshot restore --to {to}"
         ))),
-        Some(release) if is_in_place => in_place::run(given, given.text(&DATA_DIR), release),
-        Some(release) => export_to_etcd(given, release),
+        Some(release) if is_in_place => in_place::run(args, args.text(&DATA_DIR), release),
+        Some(release) => export_to_etcd(args, release),
         None => Err(Failure::BadArguments(format!(
-            "the only value of --to is etcd, alone or as etcd-3.5, etcd-3.6 or etcd-3.7, not {to:?}"
+            "--to must be etcd, etcd-3.5, etcd-3.6 or etcd-3.7, not {to:?}"
         ))),
     }
 }
@@ -152,37 +152,34 @@ fn is_etcd_data_dir(data_dir: &str) -> bool {
 }
 
 /// Runs `--to`: writes a data directory for etcd.
-fn export_to_etcd(given: &ParsedArguments, release: Release) -> Result<String, Failure> {
-    let data_dir = given.text(&DATA_DIR);
-    let out_dir = given.text(&OUT_DIR);
-    let format = Format::simple_or_json(given)?;
-    let to = given.text(&TO);
+fn export_to_etcd(args: &ParsedArguments, release: Release) -> Result<String, Failure> {
+    let data_dir = args.text(&DATA_DIR);
+    let out_dir = args.text(&OUT_DIR);
+    let format = Format::simple_or_json(args)?;
+    let to = args.text(&TO);
     require_store(Path::new(data_dir)).map_err(Failure::Failed)?;
     if is_etcd_data_dir(data_dir) {
         return Err(Failure::Failed(format!(
             "{data_dir} already is a data directory of etcd; --to converts only etched data directories"
         )));
     }
-    let (own, quota_bytes) = settings::for_way_back(given)?;
-    let plan = Export {
-        data_dir: data_dir.into(),
-        wal_dir: given.path(&WAL_DIR),
-        out_dir: out_dir.into(),
-    };
-    let made = with_progress_bar(|progress| export_for(release, &plan, progress));
-    let (made, needs_all) = made.map_err(|error| {
+    let (etched_settings, quota_bytes) = settings::for_rollback(args)?;
+    let plan =
+        Export { data_dir: data_dir.into(), wal_dir: args.path(&WAL_DIR), out_dir: out_dir.into() };
+    let exported = with_progress_bar(|progress| export_for(release, &plan, progress));
+    let (exported, needs_all_members) = exported.map_err(|error| {
         let reason = restore::export_message(&error);
         Failure::Failed(format!("cannot migrate {data_dir} to {to}: {reason}"))
     })?;
-    let Exported { member_id, cluster_id, index, term, waiting, database_bytes } = made;
+    let Exported { member_id, cluster_id, index, term, waiting, database_bytes } = exported;
     Ok(match format {
         Format::Json => {
             let name = serde_json::Value::from(out_dir);
             format!(
                 "{{\"outDir\":{name},\"memberID\":{member_id},\"clusterID\":{cluster_id},\"index\":{index},\
                  \"term\":{term},\"entriesBehind\":{waiting},\"databaseBytes\":{database_bytes},\
-                 \"needsAllStopped\":{needs_all},\"etchedOnlySettings\":{}}}\n",
-                serde_json::Value::from(own)
+                 \"needsAllStopped\":{needs_all_members},\"etchedOnlySettings\":{}}}\n",
+                serde_json::Value::from(etched_settings)
             )
         }
         _ => format!(
@@ -191,26 +188,26 @@ fn export_to_etcd(given: &ParsedArguments, release: Release) -> Result<String, F
              database of {database_bytes} bytes at index {index} of term {term}, {waiting} later entries in the write-ahead log\n\
              {quota}{advice}{data_dir} has not changed; start etched on {data_dir} or etcd on {out_dir}, never both\n",
             quota = quota_advice(database_bytes, quota_bytes),
-            advice = advice(release, needs_all, &own)
+            advice = advice(release, needs_all_members, &etched_settings)
         ),
     })
 }
 
-/// Returns the remaining steps before starting etcd. `own` lists the etched-only settings.
-fn advice(release: Release, needs_all: bool, own: &[String]) -> String {
+/// Returns the remaining steps before starting etcd. `etched_settings` lists the etched-only settings.
+fn advice(release: Release, needs_all_members: bool, etched_settings: &[String]) -> String {
     let mut text = String::new();
-    if !own.is_empty() {
+    if !etched_settings.is_empty() {
         text += &format!(
-            "start etcd without these flags and feature gates, which only etched knows: {}\n",
-            own.join(", ")
+            "start etcd without these flags and feature gates, which only etched supports: {}\n",
+            etched_settings.join(", ")
         );
     }
     if release.is_below("3.6.0") {
-        text += "remove the whole flag --feature-gates, which etcd 3.5 does not have. etcd 3.5 also needs the prefix experimental- on the flags that were renamed in 3.6\n";
+        text += "remove --feature-gates entirely, because etcd 3.5 does not support it. etcd 3.5 also needs the prefix experimental- on the flags that were renamed in 3.6\n";
     }
-    if needs_all {
+    if needs_all_members {
         text += &format!(
-            "WARNING: the version of the cluster is too high for {release}, and was lowered for this member only. Stop ALL \
+            "WARNING: the cluster version is too high for {release}, and was lowered for this member only. Stop ALL \
              members, and run this command for each of them, before you start any etcd\n"
         );
     }
@@ -236,12 +233,12 @@ fn quota_advice(database_bytes: u64, quota_bytes: Option<u64>) -> String {
 }
 
 /// Runs `--check`: reports whether etched could convert the directory at startup.
-fn check(given: &ParsedArguments) -> Result<String, Failure> {
-    let data_dir = given.text(&DATA_DIR);
-    let format = Format::simple_or_json(given)?;
+fn check(args: &ParsedArguments) -> Result<String, Failure> {
+    let data_dir = args.text(&DATA_DIR);
+    let format = Format::simple_or_json(args)?;
     let store = store_file(Path::new(data_dir));
     require_store(Path::new(data_dir)).map_err(Failure::Failed)?;
-    let caveats = review_start(given)?;
+    let caveats = review_start(args)?;
     if Offline::is_store(&store).unwrap_or(false) {
         return Ok(match format {
             Format::Json => "{\"isEtched\":true}\n".to_owned(),
@@ -250,34 +247,34 @@ fn check(given: &ParsedArguments) -> Result<String, Failure> {
             ),
         });
     }
-    let began = Instant::now();
-    let look = |progress: &Arc<Progress>| {
-        check_take_over(Path::new(data_dir), given.path(&WAL_DIR), progress)
+    let started_at = Instant::now();
+    let examine = |progress: &Arc<Progress>| {
+        check_take_over(Path::new(data_dir), args.path(&WAL_DIR), progress)
     };
-    let found = with_progress_bar(look).map_err(|reason| {
-        let reason = plain::line(&reason.to_string());
+    let found = with_progress_bar(examine).map_err(|reason| {
+        let reason = sanitize::line(&reason.to_string());
         Failure::Failed(format!("cannot convert the etcd data directory {data_dir}: {reason}"))
     })?;
     let found = found.ok_or_else(|| {
-        Failure::Failed(format!("{} is not a database file of etcd", store.display()))
+        Failure::Failed(format!("{} is not an etcd database file", store.display()))
     })?;
-    let took = began.elapsed();
+    let elapsed = started_at.elapsed();
     let free_bytes = free_beside(&store).map_err(|error| {
         Failure::Failed(format!("statfs {}: {}", store.display(), io_reason(&error)))
     })?;
-    Ok(text(&found, took, free_bytes, &caveats, format))
+    Ok(text(&found, elapsed, free_bytes, &caveats, format))
 }
 
 /// Fails if etched would reject its settings at startup, or would lock out another member. Returns caveats about
 /// anything that the check cannot determine.
-fn review_start(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
-    let data_dir = given.text(&DATA_DIR).into();
-    let directory = Directory { data_dir, wal_dir: given.path(&WAL_DIR), is_copy: false };
-    let review = settings::review(given, Some(&directory))?;
+fn review_start(args: &ParsedArguments) -> Result<Vec<String>, Failure> {
+    let data_dir = args.text(&DATA_DIR).into();
+    let directory = Directory { data_dir, wal_dir: args.path(&WAL_DIR), is_copy: false };
+    let review = settings::review(args, Some(&directory))?;
     if !review.refused.is_empty() {
         return Err(Failure::Failed(format!(
             "etched would not start: {}",
-            plain::line(&review.refused.join("; "))
+            sanitize::line(&review.refused.join("; "))
         )));
     }
     if !review.lockouts.is_empty() {
@@ -285,21 +282,23 @@ fn review_start(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
     }
     let condition = review
         .condition
-        .map(|text| format!("WARNING: the other members could not be asked. {text}"));
+        .map(|text| format!("WARNING: the other members could not be queried. {text}"));
     let mut caveats = Vec::from_iter(condition);
     let Some(member) = review.member else {
         caveats.push("settings and certificates were not checked: add --settings".to_owned());
         return Ok(caveats);
     };
     let wal_dir = directory.wal_dir.unwrap_or_else(|| directory.data_dir.join("member/wal"));
-    for (named, checked) in [(member.data_dir, directory.data_dir), (member.wal_dir, wal_dir)] {
-        let other = named.filter(|named| {
-            named.is_absolute() && named.canonicalize().ok() != checked.canonicalize().ok()
+    for (configured, checked) in [(member.data_dir, directory.data_dir), (member.wal_dir, wal_dir)]
+    {
+        let other = configured.filter(|configured| {
+            configured.is_absolute()
+                && configured.canonicalize().ok() != checked.canonicalize().ok()
         });
-        caveats.extend(other.map(|named| {
+        caveats.extend(other.map(|configured| {
             format!(
-                "WARNING: the settings name {}, but {} was checked",
-                named.display(),
+                "WARNING: the settings specify {}, but {} was checked",
+                configured.display(),
                 checked.display()
             )
         }));
@@ -308,7 +307,7 @@ fn review_start(given: &ParsedArguments) -> Result<Vec<String>, Failure> {
     Ok(caveats)
 }
 
-fn take_over_time(database_bytes: u64) -> Duration {
+fn estimated_conversion_time(database_bytes: u64) -> Duration {
     Duration::from_millis(MILLISECONDS_MIN + database_bytes / BYTES_PER_MILLISECOND)
 }
 
@@ -318,13 +317,13 @@ fn low_space_warning(database_bytes: u64, free_bytes: u64) -> String {
         return String::new();
     }
     format!(
-        "only {free_bytes} bytes are free on that disk; if this is too little, etched does not start, and the directory does not change\n"
+        "only {free_bytes} bytes are free on that disk; if that is not enough, etched will fail to start and leave the directory unchanged\n"
     )
 }
 
 fn text(
     found: &EtcdDirectory,
-    took: Duration,
+    elapsed: Duration,
     free_bytes: u64,
     caveats: &[String],
     format: Format,
@@ -333,7 +332,7 @@ fn text(
         version, member_id, cluster_id, index, term, waiting, database_bytes, ..
     } = found;
     let version = version.as_deref().unwrap_or("none yet");
-    let start = take_over_time(*database_bytes);
+    let start = estimated_conversion_time(*database_bytes);
     match format {
         Format::Json => {
             let name = serde_json::Value::from(version);
@@ -343,7 +342,7 @@ fn text(
                  \"index\":{index},\"term\":{term},\"entriesBehind\":{waiting},\
                  \"databaseBytes\":{database_bytes},\"freeBytes\":{free_bytes},\
                  \"lookSeconds\":{:.3},\"takeOverSeconds\":{:.3},\"warnings\":{caveats}}}\n",
-                took.as_secs_f64(),
+                elapsed.as_secs_f64(),
                 start.as_secs_f64()
             )
         }
@@ -354,10 +353,10 @@ fn text(
              etched can convert this directory; it will keep etcd's database as {}\n\
              the check took {:.1} s; the conversion will take about {:.1} s and needs free disk space for a second copy of the database\n{}{}",
             found.kept_name(),
-            took.as_secs_f64(),
+            elapsed.as_secs_f64(),
             start.as_secs_f64(),
             low_space_warning(*database_bytes, free_bytes),
-            caveats.iter().map(|line| plain::line(line) + "\n").collect::<String>()
+            caveats.iter().map(|line| sanitize::line(line) + "\n").collect::<String>()
         ),
     }
 }
@@ -368,8 +367,8 @@ mod tests {
 
     #[test]
     fn the_time_of_a_take_over_goes_by_the_bytes() {
-        assert_eq!(take_over_time(20_480).as_millis(), 100);
-        assert_eq!(take_over_time(10_000_000_000).as_secs(), 100);
+        assert_eq!(estimated_conversion_time(20_480).as_millis(), 100);
+        assert_eq!(estimated_conversion_time(10_000_000_000).as_secs(), 100);
     }
 
     #[test]

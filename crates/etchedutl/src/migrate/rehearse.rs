@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::settings;
 use crate::output::Format;
 use crate::progress::with_progress_bar;
-use crate::{Failure, data_dir, plain};
+use crate::{Failure, data_dir, sanitize};
 
 flags! {
     pub(super) SNAPSHOT = "rehearse", String, "",
@@ -29,35 +29,35 @@ flags! {
 const QUOTA_BYTES: u64 = 2 << 30;
 
 pub(super) fn run(
-    given: &ParsedArguments,
+    args: &ParsedArguments,
     data_dir: PathBuf,
     wal_dir: Option<PathBuf>,
 ) -> Result<String, Failure> {
-    let format = Format::simple_or_json(given)?;
+    let format = Format::simple_or_json(args)?;
     let copy = Directory { data_dir: data_dir.clone(), wal_dir: wal_dir.clone(), is_copy: true };
-    let mut review = settings::review(given, Some(&copy))?;
+    let mut review = settings::review(args, Some(&copy))?;
     review.notes.extend(data_dir::hint(&data_dir));
-    let work_dir = match given.text(&WORK_DIR) {
+    let work_dir = match args.text(&WORK_DIR) {
         "" => std::env::temp_dir(),
         dir => dir.into(),
     };
     let timing = review.member.as_ref().map(|member| member.timing);
     let plan =
-        Rehearsal { snapshot: given.text(&SNAPSHOT).into(), data_dir, wal_dir, work_dir, timing };
+        Rehearsal { snapshot: args.text(&SNAPSHOT).into(), data_dir, wal_dir, work_dir, timing };
     // On a terminal, the line overwrites the progress bar.
-    let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
+    let clear_line = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
     let result = with_progress_bar(|progress| {
-        rehearse(&plan, progress, &mut |step| eprintln!("{clear}{step}"))
+        rehearse(&plan, progress, &mut |step| eprintln!("{clear_line}{step}"))
     });
-    let report = Report { result, review, settings: given.text(&settings::FILE).to_owned() };
+    let report = Report { result, review, settings: args.text(&settings::FILE).to_owned() };
     let text = match format {
         Format::Json => format!("{}\n", report.json()),
         _ => report.text(),
     };
     let Some(first) = report.obstacles().into_iter().next() else { return Ok(text) };
     // An error only means that the reader has closed the pipe.
-    let _ = std::io::stdout().write_all(plain::lines(&text).as_bytes());
-    Err(Failure::Failed(format!("the rehearsal has failed: {}", plain::line(&first))))
+    let _ = std::io::stdout().write_all(sanitize::lines(&text).as_bytes());
+    Err(Failure::Failed(format!("the rehearsal has failed: {}", sanitize::line(&first))))
 }
 
 struct Report {
@@ -70,7 +70,7 @@ struct Report {
 impl Report {
     fn verdict(&self) -> &'static str {
         match &self.result {
-            Ok(done) if done.applied.count + done.rollback.count == 0 => "equal",
+            Ok(report) if report.applied.count + report.rollback.count == 0 => "equal",
             Ok(_) => "different",
             Err(_) => "inconclusive",
         }
@@ -89,16 +89,19 @@ impl Report {
         let mut found = Vec::new();
         match &self.result {
             Err(reason) => found.push(reason.to_string()),
-            Ok(done) => {
-                found.extend(done.applied.named.iter().cloned());
-                let new =
-                    done.rollback.named.iter().filter(|line| !done.applied.named.contains(line));
+            Ok(report) => {
+                found.extend(report.applied.named.iter().cloned());
+                let new = report
+                    .rollback
+                    .named
+                    .iter()
+                    .filter(|line| !report.applied.named.contains(line));
                 found.extend(new.map(|line| format!("after converting back, {line}")));
-                if done.members > 1 && self.member().is_some_and(|member| member.serves_v2) {
-                    found.push("etched members would skip writes of the v2 API: first turn off enable-v2 on all members".to_owned());
+                if report.members > 1 && self.member().is_some_and(|member| member.serves_v2) {
+                    found.push("etched members would skip v2 API writes: first turn off enable-v2 on all members".to_owned());
                 }
                 if self.member().is_some()
-                    && self.quota().is_some_and(|quota| done.store_bytes >= quota)
+                    && self.quota().is_some_and(|quota| report.store_bytes >= quota)
                 {
                     found.push(
                         "the database would exceed its quota: raise --quota-backend-bytes"
@@ -116,26 +119,26 @@ impl Report {
     fn warnings(&self) -> Vec<String> {
         let mut found = self.review.notes.clone();
         found.extend(self.review.condition.clone());
-        let Ok(done) = &self.result else { return found };
-        if self.quota().is_some_and(|quota| done.store_bytes >= quota / 5 * 4) {
+        let Ok(report) = &self.result else { return found };
+        if self.quota().is_some_and(|quota| report.store_bytes >= quota / 5 * 4) {
             found.push("the database needs more than 80 % of the quota".to_owned());
         }
-        if !["put", "delete", "transaction"].iter().any(|kind| done.entries.contains_key(kind)) {
+        if !["put", "delete", "transaction"].iter().any(|kind| report.entries.contains_key(kind)) {
             found.push(
-                "no entry has written a key: leave more time between the snapshot and the copy"
+                "no key was written after the snapshot: leave more time between the snapshot and the copy"
                     .to_owned(),
             );
         }
         if self.verdict() == "different" {
-            found.push("a copy of a running member can be torn: if you made one, repeat with a copy of a stopped member".to_owned());
+            found.push("a copy of a running member can be inconsistent: if the member was running, repeat with a copy of a stopped member".to_owned());
         }
         found
     }
 
     fn not_shown(&self) -> Vec<String> {
-        let is_oldest = self.result.as_ref().is_ok_and(|done| done.release == Release::OLDEST);
-        let uncompared = |done: &RehearsalReport| {
-            (done.directory.index + done.directory.waiting).saturating_sub(done.indexes.1)
+        let is_oldest = self.result.as_ref().is_ok_and(|report| report.release == Release::OLDEST);
+        let uncompared = |report: &RehearsalReport| {
+            (report.directory.index + report.directory.waiting).saturating_sub(report.indexes.1)
         };
         let later = self.result.as_ref().map_or(0, uncompared);
         let rest = match later {
@@ -144,20 +147,23 @@ impl Report {
         } + " not in the database of the copy yet";
         let lines = [
             (later > 0, rest.as_str()),
-            (true, "reads, watches and renewals of leases, because they are not in the log"),
+            (true, "reads, watches and lease renewals, because they are not in the log"),
             (
                 true,
-                "the answers to clients, speed, failover, and the certificates that clients present",
+                "responses to clients, speed, failover, and the certificates that clients present",
             ),
             (true, "revisions that etcd had compacted before the copy"),
-            (is_oldest, "passwords, because etcd 3.4 hashes them at random"),
+            (
+                is_oldest,
+                "passwords, because etcd 3.4 hashes them with a random salt on each member",
+            ),
             (self.settings.is_empty(), "settings, certificates and your own quota: add --settings"),
         ];
         lines.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line.to_owned()).collect()
     }
 
     fn next_steps(&self) -> Vec<String> {
-        let Some(done) = self.result.as_ref().ok().filter(|_| self.obstacles().is_empty()) else {
+        let Some(report) = self.result.as_ref().ok().filter(|_| self.obstacles().is_empty()) else {
             return Vec::new();
         };
         let dir = self.member().and_then(|member| member.data_dir.as_ref());
@@ -166,14 +172,17 @@ impl Report {
             Some(wal) => format!("{dir} --wal-dir {}", wal.display()),
             None => dir.into_owned(),
         };
-        let to = done.release;
-        let (stop, gates) = match done.members {
+        let to = report.release;
+        let (stop, gates) = match report.members {
             1 => ("etcd", ""),
             _ if to == Release::OLDEST => ("all members", ""),
             _ if self.review.condition.is_some() => {
                 ("all members (see the warnings)", "HoldClusterVersion=true")
             }
-            _ => ("one member that does not lead", "HoldClusterVersion=true,AvoidLeadership=true"),
+            _ => (
+                "one member that is not the leader",
+                "HoldClusterVersion=true,AvoidLeadership=true",
+            ),
         };
         let start = match self.member().is_some_and(|member| member.has_config_file) {
             _ if gates.is_empty() => "etched SETTINGS_OF_ETCD".to_owned(),
@@ -185,7 +194,7 @@ impl Report {
             }
             false => format!("etched --feature-gates={gates} SETTINGS_OF_ETCD"),
         };
-        let back = match to {
+        let rollback_command = match to {
             Release::OLDEST => {
                 format!("snapshot restore NEW_SNAPSHOT --to {to} --data-dir NEW_DIR")
             }
@@ -201,7 +210,7 @@ impl Report {
             ),
             format!("etchedutl migrate{settings} --check --data-dir {dir}"),
             start,
-            format!("etchedutl {back}    # only to go back"),
+            format!("etchedutl {rollback_command}    # only to go back"),
         ]
     }
 
@@ -210,35 +219,35 @@ impl Report {
             "verdict": self.verdict(), "obstacles": self.obstacles(), "warnings": self.warnings(),
             "notShown": self.not_shown(), "next": self.next_steps(),
         });
-        if let Ok(done) = &self.result {
-            let [revisions, leases, users, roles] = done.counts;
+        if let Ok(rehearsal) = &self.result {
+            let [revisions, leases, users, roles] = rehearsal.counts;
             report["compared"] = json!({
-                "release": done.release.to_string(), "firstIndex": done.indexes.0, "lastIndex": done.indexes.1,
-                "entries": done.entries, "revisions": revisions, "leases": leases, "users": users, "roles": roles,
-                "differences": done.applied.count, "differencesAfterWayBack": done.rollback.count,
+                "release": rehearsal.release.to_string(), "firstIndex": rehearsal.indexes.0, "lastIndex": rehearsal.indexes.1,
+                "entries": rehearsal.entries, "revisions": revisions, "leases": leases, "users": users, "roles": roles,
+                "differences": rehearsal.applied.count, "differencesAfterWayBack": rehearsal.rollback.count,
             });
             report["move"] = json!({
-                "databaseBytes": done.directory.database_bytes, "storeBytes": done.store_bytes, "quotaBytes": self.quota(),
-                "seconds": done.conversion.as_secs_f64(), "memoryBytes": done.memory_bytes, "diskBytes": disk_bytes(done),
-                "wayBackBytes": done.rollback_bytes,
+                "databaseBytes": rehearsal.directory.database_bytes, "storeBytes": rehearsal.store_bytes, "quotaBytes": self.quota(),
+                "seconds": rehearsal.conversion.as_secs_f64(), "memoryBytes": rehearsal.memory_bytes, "diskBytes": disk_bytes(rehearsal),
+                "wayBackBytes": rehearsal.rollback_bytes,
             });
         }
         report
     }
 
     fn text(&self) -> String {
-        let done = self.result.as_ref().ok();
+        let report = self.result.as_ref().ok();
         let mut text = format!("Result: {}\n", self.verdict());
         for (title, lines) in [
             ("Obstacles", self.obstacles()),
-            ("Compared", done.map(compared).unwrap_or_default()),
-            ("The move", done.map(|done| costs(done, self.quota())).unwrap_or_default()),
+            ("Compared", report.map(comparison_lines).unwrap_or_default()),
+            ("The move", report.map(|report| cost_lines(report, self.quota())).unwrap_or_default()),
             ("Warnings", self.warnings()),
             ("Not shown", self.not_shown()),
             ("Next", self.next_steps()),
         ] {
             if !lines.is_empty() {
-                let lines: Vec<String> = lines.iter().map(|line| plain::line(line)).collect();
+                let lines: Vec<String> = lines.iter().map(|line| sanitize::line(line)).collect();
                 text += &format!("\n{title}:\n  {}\n", lines.join("\n  "));
             }
         }
@@ -246,13 +255,13 @@ impl Report {
     }
 }
 
-fn compared(done: &RehearsalReport) -> Vec<String> {
-    let (first, last) = done.indexes;
-    let [revisions, leases, users, roles] = done.counts;
+fn comparison_lines(report: &RehearsalReport) -> Vec<String> {
+    let (first, last) = report.indexes;
+    let [revisions, leases, users, roles] = report.counts;
     let kinds: Vec<String> =
-        done.entries.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
-    let Differences { count: applied, .. } = &done.applied;
-    let Differences { count: back, .. } = &done.rollback;
+        report.entries.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
+    let Differences { count: applied, .. } = &report.applied;
+    let Differences { count: rollback_count, .. } = &report.rollback;
     let entries = match last - first + 1 {
         1 => format!("1 entry, at index {first}"),
         count => format!("{count} entries, from index {first} to {last}"),
@@ -261,40 +270,40 @@ fn compared(done: &RehearsalReport) -> Vec<String> {
         format!("{entries}: {}", kinds.join(", ")),
         format!("revisions of keys {revisions}, leases {leases}, users {users}, roles {roles}"),
         format!(
-            "differences: {applied} after etched has applied the log, {back} after converting back to {}",
-            done.release
+            "differences: {applied} after etched has applied the log, {rollback_count} after converting back to {}",
+            report.release
         ),
     ]
 }
 
 /// Returns the free space that a conversion needs: the new database plus the startup margin.
-const fn disk_bytes(done: &RehearsalReport) -> u64 {
-    done.store_bytes + super::MARGIN_BYTES
+const fn disk_bytes(report: &RehearsalReport) -> u64 {
+    report.store_bytes + super::MARGIN_BYTES
 }
 
-fn costs(done: &RehearsalReport, quota: Option<u64>) -> Vec<String> {
+fn cost_lines(report: &RehearsalReport, quota: Option<u64>) -> Vec<String> {
     let size = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
     let quota = quota.map_or("there is no quota".to_owned(), |quota| {
-        format!("that is {} % of the quota of {}", done.store_bytes * 100 / quota, size(quota))
+        format!("that is {} % of the quota of {}", report.store_bytes * 100 / quota, size(quota))
     });
-    let memory = done
+    let memory = report
         .memory_bytes
         .map(|bytes| format!(" and {} of memory", size(bytes)))
         .unwrap_or_default();
     vec![
         format!(
             "size: {} in etcd, {} in etched; {quota}",
-            size(done.directory.database_bytes),
-            size(done.store_bytes)
+            size(report.directory.database_bytes),
+            size(report.store_bytes)
         ),
         format!(
             "conversion of the snapshot on this machine: {:.1} s{memory}",
-            done.conversion.as_secs_f64()
+            report.conversion.as_secs_f64()
         ),
         format!(
             "free disk space: {} for the migration, {} for converting back",
-            size(disk_bytes(done)),
-            size(done.rollback_bytes + super::MARGIN_BYTES)
+            size(disk_bytes(report)),
+            size(report.rollback_bytes + super::MARGIN_BYTES)
         ),
     ]
 }

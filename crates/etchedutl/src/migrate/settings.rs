@@ -16,20 +16,20 @@ flags! {
 /// Validates the settings file in the same way as a server starting on `directory`. Without the flag, validates the
 /// default settings.
 pub(super) fn review(
-    given: &ParsedArguments,
+    args: &ParsedArguments,
     directory: Option<&Directory>,
 ) -> Result<Review, Failure> {
-    let path = given.text(&FILE);
+    let path = args.text(&FILE);
     review::review((!path.is_empty()).then(|| Path::new(path)), directory)
         .map_err(|reason| Failure::Failed(format!("cannot read the settings in {path}: {reason}")))
 }
 
 /// Returns the etched-only settings and the quota, which is `u64::MAX` if unlimited. Without a valid file, returns all
 /// etched-only settings and `None`.
-pub(super) fn for_way_back(given: &ParsedArguments) -> Result<(Vec<String>, Option<u64>), Failure> {
-    let review = match review(given, None) {
+pub(super) fn for_rollback(args: &ParsedArguments) -> Result<(Vec<String>, Option<u64>), Failure> {
+    let review = match review(args, None) {
         // The settings file is used only to shorten the advice, so invalid contents must not block a rollback to etcd.
-        Err(_) if Path::new(given.text(&FILE)).is_file() => None,
+        Err(_) if Path::new(args.text(&FILE)).is_file() => None,
         review => Some(review?),
     };
     Ok(match review {

@@ -40,42 +40,43 @@ pub(super) struct NewestBackup {
 /// # Errors
 /// [`Failure`].
 pub(super) fn compare(
-    given: &ParsedArguments,
+    args: &ParsedArguments,
     best: &Directory,
     uncertain_entries: u64,
 ) -> Result<Option<NewestBackup>, Failure> {
-    let place = given.text(&FROM);
-    if place.is_empty() {
+    let location = args.text(&FROM);
+    if location.is_empty() {
         return Ok(None);
     }
-    let encryption = crate::backup::identities(given)?;
+    let encryption = crate::backup::identities(args)?;
     let work = async {
         let backup =
-            Backup::open(Repository::open(place, false)?.with_encryption(encryption)).await?;
+            Backup::open(Repository::open(location, false)?.with_encryption(encryption)).await?;
         let timelines = backup.timelines.iter();
         // Without a WAL, the cluster ID is unknown.
         let timelines =
             timelines.filter(|timeline| !best.has_log || timeline.name.cluster == best.cluster_id);
         let ends = timelines.filter_map(|timeline| Some((timeline, timeline.spans().pop()?)));
         let Some((timeline, end)) = ends.max_by_key(|(_, end)| end.until) else { return Ok(None) };
-        let sure = best.committed_revision(uncertain_entries);
+        let committed_revision = best.committed_revision(uncertain_entries);
         // Pieces after a missing piece cannot be restored, but they prove that there were later writes.
         let stored =
             timeline.pieces.iter().map(|piece| piece.end.main - 1).fold(end.last, i64::max);
         let is_newer = stored > best.revision
-            || (end.last > sure && !has_last_change(&backup, timeline, end, best).await?);
+            || (end.last > committed_revision
+                && !has_last_change(&backup, timeline, end, best).await?);
         Ok::<_, Error>(Some((Span { last: stored, ..end }, is_newer, backup.timelines.len() > 1)))
     };
     let failed = |error: &dyn std::fmt::Display| Failure::Failed(error.to_string());
     let found = block_on(work).map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
     let Some((end, is_newer, has_other_timelines)) = found else {
         let cluster = best.cluster_id;
-        return Err(failed(&format!("{place} has no backup of cluster {cluster:x}")));
+        return Err(failed(&format!("{location} has no backup of cluster {cluster:x}")));
     };
     let time = Timestamp::from_second(end.until.div_euclid(1000)).unwrap_or_default().to_string();
     let directory = (best.path.clone(), best.revision);
     Ok(Some(NewestBackup {
-        place: place.to_owned(),
+        place: location.to_owned(),
         revision: end.last,
         time,
         is_newer,
@@ -107,7 +108,8 @@ async fn has_last_change(
 
 impl NewestBackup {
     pub(super) fn text(&self) -> String {
-        let Self { place, revision, time, is_newer, directory: (dir, of_directory), .. } = self;
+        let Self { place, revision, time, is_newer, directory: (dir, directory_revision), .. } =
+            self;
         let dir = dir.display();
         match is_newer {
             true => format!(
@@ -116,11 +118,11 @@ impl NewestBackup {
             ),
             false if self.has_other_timelines => format!(
                 "the backup may be newer: {place} ends with revision {revision} of {time}, and {dir} has revision \
-                 {of_directory}, but the cluster was restored or replaced at some time, and {dir} may be from before \
+                 {directory_revision}, but the cluster was restored or replaced at some time, and {dir} may be from before \
                  that; \"etchedutl backup list --from {place}\" shows the timelines"
             ),
             false => format!(
-                "the backup is not newer: {place} ends with revision {revision} of {time}, and {dir} has revision {of_directory}"
+                "the backup is not newer: {place} ends with revision {revision} of {time}, and {dir} has revision {directory_revision}"
             ),
         }
     }

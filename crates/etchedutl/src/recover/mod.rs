@@ -58,48 +58,48 @@ type ReadResult = (PathBuf, Result<Directory, ReadError>);
 ///
 /// # Errors
 /// [`Failure`].
-pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
-    if given.positionals.is_empty() {
+pub(crate) fn run(args: &ParsedArguments) -> Result<String, Failure> {
+    if args.positionals.is_empty() {
         let text = "recover requires at least one data directory";
         return Err(Failure::BadArguments(text.to_owned()));
     }
-    let without_log = given.get(&WITHOUT_LOG);
-    if without_log && given.positionals.len() > 1 {
+    let without_log = args.get(&WITHOUT_LOG);
+    if without_log && args.positionals.len() > 1 {
         let text = "--without-log needs a single directory: a directory without a WAL cannot be compared with others";
         return Err(Failure::BadArguments(text.to_owned()));
     }
     let open = if without_log { Directory::read_without_log } else { Directory::read };
-    let format = Format::simple_or_json(given)?;
-    let bump = bump(given)?;
+    let format = Format::simple_or_json(args)?;
+    let bump = bump(args)?;
     let found: Vec<ReadResult> = with_progress_bar(|_| {
         let read = |path: &String| (PathBuf::from(path), open(path.as_ref()));
-        given.positionals.iter().map(read).collect()
+        args.positionals.iter().map(read).collect()
     });
     let (unreadable, readable): (Vec<&ReadResult>, Vec<&ReadResult>) =
         found.iter().partition(|(_, read)| read.is_err());
     let directories: Vec<Directory> =
         readable.iter().filter_map(|(_, read)| read.as_ref().ok().cloned()).collect();
-    let compared = (!directories.is_empty()).then(|| compare(&directories));
-    let mut report = Report::new(&found, &directories, compared.as_ref());
-    let Some(compared) = compared else { return Err(Failure::Failed(report.errors())) };
-    if let Ok(compared) = &compared {
+    let comparison = (!directories.is_empty()).then(|| compare(&directories));
+    let mut report = Report::new(&found, &directories, comparison.as_ref());
+    let Some(comparison) = comparison else { return Err(Failure::Failed(report.errors())) };
+    if let Ok(comparison) = &comparison {
         report.backup =
-            backup::compare(given, &directories[compared.best], report.uncertain_entries)?;
+            backup::compare(args, &directories[comparison.best], report.uncertain_entries)?;
         // A newer backup means that writes are missing, for example because the directory is an older copy.
         report.may_miss_writes |= report.backup.as_ref().is_some_and(|backup| backup.is_newer);
     }
-    if given.get(&APPLY) {
+    if args.get(&APPLY) {
         if !unreadable.is_empty() {
             let text = "these directories may contain newer data; to continue without them, omit them from the command";
             return Err(Failure::Failed(format!("{text}:\n{}", report.errors())));
         }
-        let compared = compared
+        let comparison = comparison
             .map_err(|reason| Failure::Failed(report::incomparable(reason, &directories)))?;
         if let Some(newer) = report.backup.as_ref().filter(|backup| backup.is_newer) {
             let text = format!("{}; to recover the directory, leave out --from", newer.text());
             return Err(Failure::Failed(text));
         }
-        report.made = Some(apply(given, bump, &directories, &compared)?);
+        report.made = Some(apply(args, bump, &directories, &comparison)?);
     }
     Ok(match format {
         Format::Json => report.json(),
@@ -108,29 +108,29 @@ pub(crate) fn run(given: &ParsedArguments) -> Result<String, Failure> {
 }
 
 /// Returns the value of `--bump-revision`, validated as in `snapshot restore`.
-fn bump(given: &ParsedArguments) -> Result<Option<u64>, Failure> {
-    let bump = given.explicit(&BUMP);
-    if bump.is_none() && !given.get(&restore::COMPACTED) {
+fn bump(args: &ParsedArguments) -> Result<Option<u64>, Failure> {
+    let bump = args.explicit(&BUMP);
+    if bump.is_none() && !args.get(&restore::COMPACTED) {
         return Ok(None);
     }
-    restore::check_bump(given, bump.unwrap_or_default()).map(|()| bump)
+    restore::check_bump(args, bump.unwrap_or_default()).map(|()| bump)
 }
 
 fn apply(
-    given: &ParsedArguments,
+    args: &ParsedArguments,
     bump: Option<u64>,
     directories: &[Directory],
-    compared: &Comparison,
+    comparison: &Comparison,
 ) -> Result<NewCluster, Failure> {
-    let default = if compared.may_miss_writes { BUMP_DEFAULT } else { 0 };
+    let default = if comparison.may_miss_writes { BUMP_DEFAULT } else { 0 };
     let bump = bump.unwrap_or(default);
-    let from = &directories[compared.best];
-    let plan = restore::plan(given, &from.path, bump, given.text(&restore::CLUSTER))?;
-    let made = with_progress_bar(|progress| {
+    let from = &directories[comparison.best];
+    let plan = restore::plan(args, &from.path, bump, args.text(&restore::CLUSTER))?;
+    let recovered = with_progress_bar(|progress| {
         let mut on_progress = |done, total| progress.set(done, total);
-        etched_recover::recover(&plan, directories, compared.best, &mut on_progress)
+        etched_recover::recover(&plan, directories, comparison.best, &mut on_progress)
     });
-    let revision = made.map_err(|error| {
+    let revision = recovered.map_err(|error| {
         Failure::Failed(match error {
             RecoverError::Write(error) => restore::message(&error),
             error => format!("{}: {error}", from.path.display()),

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::ReadResult;
 use super::backup::NewestBackup;
-use crate::{data_dir, plain};
+use crate::{data_dir, sanitize};
 
 /// The command's complete report.
 #[derive(Serialize)]
@@ -26,7 +26,7 @@ pub(super) struct Report {
     missing_voters: Vec<String>,
     notes: Vec<String>,
     #[serde(skip)]
-    has_passed_over: bool,
+    has_skipped_corrupt: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) backup: Option<NewestBackup>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -85,11 +85,11 @@ impl Report {
     pub(super) fn new(
         found: &[ReadResult],
         directories: &[Directory],
-        compared: Option<&Result<Comparison, Incomparable>>,
+        comparison: Option<&Result<Comparison, Incomparable>>,
     ) -> Self {
-        let mut committed = compared
-            .and_then(|compared| compared.as_ref().ok())
-            .map(|compared| compared.committed.clone())
+        let mut committed = comparison
+            .and_then(|comparison| comparison.as_ref().ok())
+            .map(|comparison| comparison.committed.clone())
             .unwrap_or_default()
             .into_iter();
         let rows = found.iter().map(|(path, read)| Row {
@@ -107,29 +107,32 @@ impl Report {
             },
         });
         let rows = rows.collect();
-        match compared {
-            Some(Ok(compared)) => Self::chosen(rows, directories, compared),
-            Some(Err(reason)) => Self::undecided(rows, incomparable(*reason, directories)),
-            None => Self::undecided(rows, "nothing can be recovered".to_owned()),
+        match comparison {
+            Some(Ok(comparison)) => Self::with_selection(rows, directories, comparison),
+            Some(Err(reason)) => Self::without_selection(rows, incomparable(*reason, directories)),
+            None => Self::without_selection(rows, "nothing can be recovered".to_owned()),
         }
     }
 
-    fn chosen(rows: Vec<Row>, directories: &[Directory], compared: &Comparison) -> Self {
-        let best = &directories[compared.best];
+    fn with_selection(rows: Vec<Row>, directories: &[Directory], comparison: &Comparison) -> Self {
+        let best = &directories[comparison.best];
         Self {
             directories: rows,
             most_advanced: Some(best.path.display().to_string()),
-            uncertain_entries: best.last.index - compared.committed[compared.best],
-            may_miss_writes: compared.may_miss_writes,
-            missing_voters: compared.missing.iter().map(|id| best.member_name(*id)).collect(),
-            notes: compared.notes.iter().map(|it| note(*it, directories, best)).collect(),
-            has_passed_over: compared.notes.iter().any(|note| matches!(note, Note::Corrupt(_))),
+            uncertain_entries: best.last.index - comparison.committed[comparison.best],
+            may_miss_writes: comparison.may_miss_writes,
+            missing_voters: comparison.missing.iter().map(|id| best.member_name(*id)).collect(),
+            notes: comparison.notes.iter().map(|it| note(*it, directories, best)).collect(),
+            has_skipped_corrupt: comparison
+                .notes
+                .iter()
+                .any(|note| matches!(note, Note::Corrupt(_))),
             backup: None,
             made: None,
         }
     }
 
-    fn undecided(directories: Vec<Row>, reason: String) -> Self {
+    fn without_selection(directories: Vec<Row>, reason: String) -> Self {
         Self {
             directories,
             most_advanced: None,
@@ -137,7 +140,7 @@ impl Report {
             may_miss_writes: true,
             missing_voters: Vec::new(),
             notes: vec![reason],
-            has_passed_over: false,
+            has_skipped_corrupt: false,
             backup: None,
             made: None,
         }
@@ -147,7 +150,7 @@ impl Report {
     pub(super) fn errors(&self) -> String {
         let lines = self.directories.iter().filter_map(|row| match &row.facts {
             DirectoryInfo::Unreadable { error } => {
-                Some(plain::line(&format!("{}: {error}", row.dir)))
+                Some(sanitize::line(&format!("{}: {error}", row.dir)))
             }
             DirectoryInfo::Readable(_) => None,
         });
@@ -155,7 +158,7 @@ impl Report {
     }
 
     pub(super) fn json(&self) -> String {
-        serde_json::to_string(self).expect("texts and numbers can be encoded") + "\n"
+        serde_json::to_string(self).expect("the report is serializable as JSON") + "\n"
     }
 
     pub(super) fn text(&self) -> String {
@@ -163,30 +166,30 @@ impl Report {
         if let Some(dir) = &self.most_advanced {
             let reason = match self.directories.len() {
                 1 => "",
-                _ if self.has_passed_over => {
+                _ if self.has_skipped_corrupt => {
                     "; among the members without the alarm CORRUPT or different data"
                 }
                 _ => "; its last entry has the highest term, and the highest index of that term",
             };
             lines.push(format!("most advanced: {dir}{reason}"));
-            lines.extend(self.uncertain());
+            lines.extend(self.uncertainty_note());
             lines.push(self.missing());
         }
         lines.extend(self.notes.iter().map(|note| format!("note: {note}")));
-        let mut lines: Vec<String> = lines.iter().map(|line| plain::line(line)).collect();
+        let mut lines: Vec<String> = lines.iter().map(|line| sanitize::line(line)).collect();
         lines.extend(self.backup.as_ref().map(NewestBackup::text));
         lines.extend(self.made.as_ref().map(NewCluster::text));
         lines.join("\n") + "\n"
     }
 
-    fn uncertain(&self) -> Option<String> {
-        let (entries, are) = match self.uncertain_entries {
+    fn uncertainty_note(&self) -> Option<String> {
+        let (entries, kept_clause) = match self.uncertain_entries {
             0 => return None,
             1 => ("its last entry".to_owned(), "it is kept"),
             count => (format!("its last {count} entries"), "they are kept"),
         };
         Some(format!(
-            "{entries} may not have been committed; {are}, because a client may have received a response"
+            "{entries} may not have been committed; {kept_clause}, because a client may have received a response"
         ))
     }
 
@@ -256,7 +259,7 @@ impl Member {
             );
         }
         let name = if self.name.is_empty() { "without a name" } else { &self.name };
-        let standing = match self.standing {
+        let role_note = match self.standing {
             "learner" => ", a learner",
             "removed" => ", removed from its cluster",
             "unknown" => ", not yet a member according to its own WAL",
@@ -264,14 +267,14 @@ impl Member {
         };
         let committed =
             self.committed_index.map(|index| format!(", known to be committed up to {index}"));
-        let lost = match &self.damage {
+        let loss_note = match &self.damage {
             Some(damage) => format!(", the end of its log is lost ({damage})"),
             None if self.has_lost_end => ", the end of its log is lost".to_owned(),
             None => String::new(),
         };
         let written = self.log_written.as_ref().map(|time| format!(", log written at {time}"));
         format!(
-            "member {name} ({:x}) of cluster {:x}, {}{standing}, term {}, last entry {} of term {}{}{lost}, revision {}{}",
+            "member {name} ({:x}) of cluster {:x}, {}{role_note}, term {}, last entry {} of term {}{}{loss_note}, revision {}{}",
             self.member_id,
             self.cluster_id,
             self.software,
@@ -289,7 +292,7 @@ impl NewCluster {
     fn text(&self) -> String {
         let dir = self.data_dir.display();
         let revision = self.revision;
-        let raised = match self.bump {
+        let bump_note = match self.bump {
             0 => String::new(),
             bump => format!(", raised by {bump} because clients may remember later ones"),
         };
@@ -302,7 +305,7 @@ impl NewCluster {
         format!(
             "note: old members that start again can form a second cluster and take writes; on each other old machine, run \
              \"systemctl disable --now etched\" (or etcd) and move the data directory aside, and until then keep it off the network\n\
-             made {dir} for a new cluster at revision {revision}{raised}; {others}"
+             made {dir} for a new cluster at revision {revision}{bump_note}; {others}"
         )
     }
 }
@@ -335,23 +338,23 @@ fn note(note: Note, directories: &[Directory], best: &Directory) -> String {
             )
         }
         Note::Corrupt(position) => {
-            format!("{} is not used, because its member has the alarm CORRUPT", path(position))
+            format!("{} is not used, because its member has a CORRUPT alarm", path(position))
         }
         Note::Alarm(Alarm::Corrupt(id)) if id == 0 || id == best.member_id || !best.has_log => {
             format!(
-                "the cluster has the alarm CORRUPT, and the data in {} may be the damaged copy; prefer another member \
+                "the cluster has a CORRUPT alarm, and the data in {} may be the damaged copy; prefer another member \
              or a backup. A cluster recovered from this directory rejects requests until you disarm the alarm",
                 best.path.display()
             )
         }
         Note::Alarm(Alarm::Corrupt(id)) => {
             format!(
-                "member {} has the alarm CORRUPT; a new cluster does not get this alarm",
+                "member {} has a CORRUPT alarm; the new cluster will not inherit it",
                 best.member_name(id)
             )
         }
         Note::Alarm(Alarm::NoSpace(id)) => format!(
-            "member {} has the alarm NOSPACE; a new cluster rejects writes until you free up space and disarm the alarm",
+            "member {} has a NOSPACE alarm; a new cluster rejects writes until you free up space and disarm the alarm",
             best.member_name(id)
         ),
         Note::SameMember(one, two) => {

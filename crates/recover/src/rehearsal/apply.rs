@@ -22,7 +22,7 @@ const BATCH_ENTRIES: u64 = 10_000;
 /// Number of keys processed in one compaction step.
 const SWEEP_KEYS: usize = 100_000;
 
-const CANNOT_APPLY: &str = "a member of etched would exit";
+const CANNOT_APPLY: &str = "an etched member would exit";
 
 /// The WAL of the copied data directory.
 pub(super) struct Log<'p> {
@@ -43,7 +43,7 @@ pub(super) fn run(
 ) -> Result<BTreeMap<&'static str, u64>, Inconclusive> {
     let mut kinds = BTreeMap::new();
     let mut result = Ok(());
-    let mut one = |entry: Entry| {
+    let mut apply_entry = |entry: Entry| {
         let Entry { index, term, .. } = &entry;
         let before = applier.revision();
         let kind = apply(&mut applier, &entry, log.is_3_4).map_err(context(CANNOT_APPLY))?;
@@ -60,7 +60,7 @@ pub(super) fn run(
         Ok(())
     };
     let next = etched_wal::stream(&RealDisk, log.dir, first..=last, &mut |entry| {
-        result = one(entry);
+        result = apply_entry(entry);
         if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     result?;

@@ -32,15 +32,15 @@ pub struct Differences {
 }
 
 impl Differences {
-    fn add(&mut self, what: &str, how: &str) {
+    fn add(&mut self, subject: &str, difference: &str) {
         self.count += 1;
         if self.named.len() < NAMED_MAX {
-            self.named.push(format!("{what} {how}"));
+            self.named.push(format!("{subject} {difference}"));
         }
     }
 
-    fn add_key(&mut self, key: &[u8], at: Revision, how: &str) {
-        self.add(&format!("key \"{}\" at revision {}", key.escape_ascii(), at.main), how);
+    fn add_key(&mut self, key: &[u8], at: Revision, difference: &str) {
+        self.add(&format!("key \"{}\" at revision {}", key.escape_ascii(), at.main), difference);
     }
 }
 
@@ -61,12 +61,12 @@ pub(super) fn between(
         });
         for name in theirs.keys().chain(ours.keys()).collect::<BTreeSet<_>>() {
             match (theirs.get(name), ours.get(name)) {
-                (Some(one), Some(other)) if one == other => {}
+                (Some(left), Some(other)) if left == other => {}
                 (Some(_), Some(_)) if table == Table::Lease => {
-                    found.add(name, "has another TTL; the shortest TTL depends on the member's election timeout");
+                    found.add(name, "has a different TTL; the shortest TTL depends on the member's election timeout");
                 }
                 (Some(_), Some(_)) => found.add(name, "differs"),
-                (one, _) => found.add(name, ONLY[usize::from(one.is_none())]),
+                (left, _) => found.add(name, ONLY[usize::from(left.is_none())]),
             }
         }
     }
@@ -114,7 +114,7 @@ fn records(
     floor: i64,
 ) -> Result<Differences, Box<dyn Error>> {
     let bucket =
-        theirs.0.root().bucket(etcd::KEY.as_bytes())?.ok_or("the copy has no bucket of keys")?;
+        theirs.0.root().bucket(etcd::KEY.as_bytes())?.ok_or("the copy has no key bucket")?;
     let mut entries = bucket.entries()?;
     let mut failure = None;
     let mut next = || -> Result<_, Box<dyn Error>> {
@@ -134,8 +134,8 @@ fn records(
         Revision::start_of(0),
         Revision::start_of(i64::MAX),
         &mut |at, record| {
-            while let Some((earlier, only)) = theirs.next_if(|(other, _)| *other < at) {
-                walk.revision(earlier, [Some(only), None]);
+            while let Some((earlier, unmatched)) = theirs.next_if(|(other, _)| *other < at) {
+                walk.revision(earlier, [Some(unmatched), None]);
             }
             walk.revision(
                 at,
@@ -147,7 +147,7 @@ fn records(
             ControlFlow::Continue(())
         },
     )?;
-    theirs.for_each(|(at, only)| walk.revision(at, [Some(only), None]));
+    theirs.for_each(|(at, unmatched)| walk.revision(at, [Some(unmatched), None]));
     failure.map_or_else(|| Ok(walk.finish()), Err)
 }
 
@@ -165,10 +165,10 @@ impl RecordComparer {
     /// Compares etcd's and etched's records at the next revision.
     fn revision(&mut self, at: Revision, records: [Option<Record>; 2]) {
         let key = |record: &Record| KeyValue::decode(record.bytes.clone()).unwrap_or_default().key;
-        if let [Some(one), Some(other)] = &records
-            && (one.tombstone, &one.bytes) != (other.tombstone, &other.bytes)
+        if let [Some(left), Some(right)] = &records
+            && (left.tombstone, &left.bytes) != (right.tombstone, &right.bytes)
         {
-            self.found.add_key(&key(one), at, "differs");
+            self.found.add_key(&key(left), at, "differs");
         }
         for (side, record) in records.iter().enumerate() {
             match record {
@@ -208,15 +208,15 @@ mod tests {
             (letter != '-').then(|| Record { tombstone: letter == 'd', bytes: bytes.clone() })
         };
         let mut walk = RecordComparer { floor: 3, ..RecordComparer::default() };
-        for ((one, other), main) in theirs.chars().zip(ours.chars()).zip(1..) {
-            walk.revision(Revision::start_of(main), [record(one), record(other)]);
+        for ((left, right), main) in theirs.chars().zip(ours.chars()).zip(1..) {
+            walk.revision(Revision::start_of(main), [record(left), record(right)]);
         }
         walk.finish().count
     }
 
     #[test]
     fn only_records_that_a_client_can_read_make_a_difference() {
-        for (one, other, count) in [
+        for (left, right, count) in [
             ("pppp", "--pp", 0),
             ("pd-p", "---p", 0),
             ("--d-", "----", 0),
@@ -227,9 +227,9 @@ mod tests {
             ("p--d", "p--p", 1),
         ] {
             assert_eq!(
-                [differences(one, other), differences(other, one)],
+                [differences(left, right), differences(right, left)],
                 [count; 2],
-                "{one} {other}"
+                "{left} {right}"
             );
         }
     }

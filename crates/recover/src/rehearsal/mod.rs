@@ -104,12 +104,12 @@ pub fn rehearse(
     let indexes = inputs.indexes()?;
 
     step("converting the snapshot");
-    let began = Instant::now();
+    let started_at = Instant::now();
     let storage = convert(&inputs.snapshot, &work.path().join("store"), progress)?;
     let ours = StateFile::Etched(Arc::clone(&storage));
     let timing = plan.timing.unwrap_or((HEARTBEAT, ELECTION_TIMEOUT));
     let (applier, _) = applier(&ours, timing).map_err(context(BAD_SNAPSHOT))?;
-    let conversion = began.elapsed();
+    let conversion = started_at.elapsed();
     let memory_bytes = peak_memory();
 
     step("applying the log");
@@ -152,8 +152,8 @@ pub fn rehearse(
 }
 
 fn private_directory(plan: &Rehearsal) -> Result<tempfile::TempDir, Inconclusive> {
-    let place = |dir| resolved(dir).map_err(context(BAD_WORK));
-    if place(&plan.work_dir)?.starts_with(place(&plan.data_dir)?) {
+    let resolve = |dir| resolved(dir).map_err(context(BAD_WORK));
+    if resolve(&plan.work_dir)?.starts_with(resolve(&plan.data_dir)?) {
         return Err(context(BAD_WORK)(
             "the temporary directory (--work-dir) must not be inside the copy",
         ));
@@ -189,7 +189,7 @@ impl Inputs {
             }
             Err(takeover::error::TakeOverError::InUse) => {
                 return Err(Inconclusive(
-                    "a server uses the directory: rehearse with a copy".to_owned(),
+                    "the directory is in use by a server: rehearse with a copy".to_owned(),
                 ));
             }
             Err(error) => return Err(context(BAD_COPY)(error)),
@@ -252,12 +252,12 @@ fn convert(
 ) -> Result<Arc<Storage>, Inconclusive> {
     let (storage, _) = Storage::open(path, import::options()).map_err(context(BAD_WORK))?;
     let mut read = |bytes| progress.set(bytes, snapshot.0.size());
-    let filled = import::fill(Some(&storage), Members::Kept, &mut None, &mut read, |importer| {
+    let imported = import::fill(Some(&storage), Members::Kept, &mut None, &mut read, |importer| {
         importer.lowers_version = true;
         snapshot.0.import_into(importer)?;
         importer.commit(Durability::Checkpoint)
     });
-    filled.map_err(context("cannot convert the snapshot"))?;
+    imported.map_err(context("cannot convert the snapshot"))?;
     Ok(Arc::new(storage))
 }
 

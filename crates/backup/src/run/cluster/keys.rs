@@ -69,14 +69,14 @@ impl Session {
         &self,
         differences: &[Difference],
     ) -> Result<TxnOutcome, ClusterError> {
-        let seen =
+        let expected_revision =
             |difference: &Difference| difference.old.as_ref().map_or(0, |kv| kv.mod_revision);
         let operation = |request| pb::RequestOp { request: Some(request) };
         let unchanged = differences.iter().map(|difference| pb::Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
             key: difference.kv().key.clone(),
-            target_union: Some(TargetUnion::ModRevision(seen(difference))),
+            target_union: Some(TargetUnion::ModRevision(expected_revision(difference))),
             ..Default::default()
         });
         let now = differences.iter().map(|difference| {
@@ -94,7 +94,7 @@ impl Session {
         };
         let outcome = match (self.channel.kv().txn(request).await, differences) {
             (Err(status), [one]) if is_too_large(&status) => {
-                return self.apply_without_txn(one, seen(one)).await;
+                return self.apply_without_txn(one, expected_revision(one)).await;
             }
             (Err(status), _) if is_too_large(&status) => return Ok(TxnOutcome::TooLarge),
             (outcome, _) => outcome?.into_inner(),
@@ -108,25 +108,27 @@ impl Session {
             }
             _ => 0,
         };
-        let mut both = differences.iter().zip(&outcome.responses);
-        let changed = both.find(|(difference, op)| seen(difference) != mod_revision(op));
+        let mut results = differences.iter().zip(&outcome.responses);
+        let changed =
+            results.find(|(difference, op)| expected_revision(difference) != mod_revision(op));
         let changed = changed.map(|(difference, _)| difference).or(differences.first());
         Ok(changed.map_or(TxnOutcome::Applied, |difference| {
             TxnOutcome::Conflict(difference.kv().key.clone())
         }))
     }
 
-    /// Writes a key whose value is too large to fit in one request together with a comparison. `seen` is the key's
+    /// Writes a key whose value is too large to fit in one request together with a comparison. `expected_revision` is the key's
     /// expected mod revision.
     async fn apply_without_txn(
         &self,
         difference: &Difference,
-        seen: i64,
+        expected_revision: i64,
     ) -> Result<TxnOutcome, ClusterError> {
         let key = difference.kv().key.clone();
         let mut client = self.channel.kv();
         let now = pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
-        if client.range(now).await?.into_inner().kvs.first().map_or(0, |kv| kv.mod_revision) != seen
+        if client.range(now).await?.into_inner().kvs.first().map_or(0, |kv| kv.mod_revision)
+            != expected_revision
         {
             return Ok(TxnOutcome::Conflict(key));
         }

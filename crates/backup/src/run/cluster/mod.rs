@@ -234,7 +234,7 @@ impl Session {
     /// Whether the cluster's history proves that it never made this change. A compacted history proves nothing.
     pub(super) async fn contradicts(&self, change: &LastChange) -> Result<bool, ClusterError> {
         let LastChange { revision, key, checksum: expected } = change;
-        let compared = async {
+        let comparison = async {
             let after = self.key_at(key, *revision).await?;
             if expected.is_some() || after.is_some() {
                 return Ok(after.as_ref().map(checksum) != *expected);
@@ -242,10 +242,10 @@ impl Session {
             // A deleted key must have existed in the previous revision.
             Ok::<_, Status>(self.key_at(key, revision - 1).await?.is_none())
         };
-        match compared.await {
+        match comparison.await {
             Err(status) if status.message() == COMPACTED => Ok(false),
             Err(status) if status.message() == FUTURE_REVISION => Ok(true),
-            compared => Ok(compared?),
+            comparison => Ok(comparison?),
         }
     }
 
@@ -360,10 +360,10 @@ impl Watch {
             }
             let is_report = response.events.is_empty();
             let mut events = response.events;
-            let is_known =
+            let is_already_stored =
                 |event: &Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision < self.first);
-            let known = events.drain(..events.partition_point(is_known)).next_back();
-            let earlier = known.filter(|_| !response.fragment || !events.is_empty());
+            let last_stored = events.drain(..events.partition_point(is_already_stored)).next_back();
+            let earlier = last_stored.filter(|_| !response.fragment || !events.is_empty());
             let earlier = earlier.as_ref().and_then(LastChange::from_event);
             if is_report || earlier.is_some() || !events.is_empty() {
                 let revision = response.header.map_or(0, |header| header.revision);

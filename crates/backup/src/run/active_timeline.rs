@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::bases::BaseScheduler;
 use super::cluster::{ClusterError, Observation, Position, Session, WatchBatch};
 use super::leases::LeaseTtlCache;
-use super::small::SmallPieces;
+use super::small_pieces::SmallPieces;
 use crate::check::WriterPosition;
 use crate::error::Error;
 use crate::fingerprint::KeyHashes;
@@ -241,10 +241,10 @@ impl ActiveTimeline {
         self.leases.pending.extend(self.writer.unknown_leases());
         let has_changes = self.writer.has_changes();
         let before = self.writer.stored_bytes();
-        let began = Instant::now();
+        let started_at = Instant::now();
         if let Some(piece) = self.writer.save().await? {
             self.small.add(piece);
-            self.saved_at = Some(began);
+            self.saved_at = Some(started_at);
         }
         if has_changes {
             self.bases.changed_bytes += self.writer.stored_bytes() - before;

@@ -22,11 +22,11 @@ impl SmallPieces {
     /// Collects the small pieces that an earlier run has left.
     pub(super) fn from_timeline(timeline: &Timeline) -> Self {
         let mut small = Self::default();
-        let short =
+        let short_pieces =
             timeline.pieces.iter().filter(|piece| piece.until - piece.since < SMALL_PIECE_DURATION);
         // Skip encrypted pieces, because only the writer that created them had a key to decrypt them.
-        let short = short.filter(|piece| piece.checksum.is_none());
-        small.levels[0].extend(short);
+        let short_pieces = short_pieces.filter(|piece| piece.checksum.is_none());
+        small.levels[0].extend(short_pieces);
         small
     }
 

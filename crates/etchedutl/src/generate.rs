@@ -13,14 +13,14 @@ use crate::{Failure, descriptions};
 ///
 /// # Errors
 /// [`Failure::Arguments`].
-pub(crate) fn completion(given: &ParsedArguments, root: &Command) -> Result<String, Failure> {
-    let [shell] = given.positionals.as_slice() else {
-        return Err(ArgumentError::Count { wanted: 1, given: given.positionals.len() }.into());
+pub(crate) fn completion(args: &ParsedArguments, root: &Command) -> Result<String, Failure> {
+    let [shell] = args.positionals.as_slice() else {
+        return Err(ArgumentError::Count { wanted: 1, given: args.positionals.len() }.into());
     };
     let tool = Tool { name: TOOL, contexts: completion_contexts(root), value_hint };
     tool.script(shell).ok_or_else(|| {
-        let who = format!("{TOOL} completion");
-        ArgumentError::InvalidPositional { word: shell.clone(), who }.into()
+        let command_path = format!("{TOOL} completion");
+        ArgumentError::InvalidPositional { word: shell.clone(), who: command_path }.into()
     })
 }
 
@@ -34,11 +34,11 @@ fn value_hint(flag: &FlagSpec) -> ValueHint {
 }
 
 fn completion_contexts(root: &Command) -> Vec<CompletionContext> {
-    let mut places = CompletionContext::of_program(root);
-    let commands = places[0].words.clone();
-    let help = places.iter_mut().find(|place| place.command_path == "help");
-    help.expect("there is a command help").words = commands;
-    places
+    let mut contexts = CompletionContext::of_program(root);
+    let commands = contexts[0].words.clone();
+    let help = contexts.iter_mut().find(|context| context.command_path == "help");
+    help.expect("the help command exists").words = commands;
+    contexts
 }
 
 /// The manual page.
