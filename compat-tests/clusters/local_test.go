@@ -133,7 +133,7 @@ func TestOneCommandStartsAndEndsALocalCluster(t *testing.T) {
 			}
 			again := startLocal(t, env, append(args, "m2")...)
 			<-again.done
-			if code := again.command.ProcessState.ExitCode(); code != 2 || again.lines[0] != "local-cluster: m2 runs already" {
+			if code := again.command.ProcessState.ExitCode(); code != 2 || again.lines[0] != "local-cluster: m2 is already running" {
 				t.Fatal(code, again.lines)
 			}
 			pid, err := os.ReadFile(filepath.Join(data, "m2.pid"))
@@ -143,7 +143,7 @@ func TestOneCommandStartsAndEndsALocalCluster(t *testing.T) {
 				t.Fatal(err)
 			}
 			require.NoError(t, syscall.Kill(second, syscall.SIGTERM))
-			all.said(t, "m2 | m2 ended with status")
+			all.said(t, "m2 | m2 exited with status")
 			put(t, dial(2), "without", "v")
 			back := startLocal(t, env, append(args, "m2")...)
 			back.said(t, "ready to serve client requests")
@@ -151,7 +151,7 @@ func TestOneCommandStartsAndEndsALocalCluster(t *testing.T) {
 			back.end(t, syscall.SIGINT, -back.command.Process.Pid)
 			all.end(t, syscall.SIGTERM, all.command.Process.Pid)
 			for _, name := range []string{"m1", "m2", "m3"} {
-				all.said(t, name+" ended with status")
+				all.said(t, name+" exited with status")
 				if pid, err := os.ReadFile(filepath.Join(data, name+".pid")); err != nil || len(pid) != 0 {
 					t.Fatalf("%s is not gone: %s %v", name, pid, err)
 				}

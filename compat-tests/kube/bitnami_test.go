@@ -85,7 +85,7 @@ func TestHelmRefusesAMoveFromBitnamiThatWouldLoseMembersOrSettings(t *testing.T)
 		refuses("needs ETCD_AUTH_TOKEN=" + jwt)
 		create("secrets", fullName+"-jwt-token", "stringData", Object{"jwt-token.pem": "key"})
 		refuses("would lose the variable ETCD_ELECTION_TIMEOUT", "--set-json=extraEnvVars=[]")
-		refuses("the password of root is unknown")
+		refuses("the root password is unknown")
 		const password, balanced = "auth.rbac.rootPassword=secret", "service.type=LoadBalancer"
 		refuses("store-etcd-1 is not ready", password)
 		c.setMembers(true, true, false)
@@ -217,7 +217,7 @@ func (c *Case) moveRelease(chart string) {
 		return found
 	}
 	keysBefore := keys()
-	c.helmRefuses("the values fit", "upgrade", "--reset-values", fromBitnami)
+	c.helmRefuses("the values are compatible", "upgrade", "--reset-values", fromBitnami)
 	orphan()
 	c.helmDoes("upgrade", "--reset-values", fromBitnami)
 	c.awaitRollout(2)

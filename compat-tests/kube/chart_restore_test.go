@@ -119,7 +119,7 @@ func TestHelmStartsMembersOnlyOnACompleteRestoreOrOnTheirOldData(t *testing.T) {
 		const reuse = "--reuse-values"
 		c.helmDoes("install")
 		c.setMembers(true, false, false)
-		c.helmRefuses("would start on other data", "upgrade", "restore.name=a")
+		c.helmRefuses("would start with different data", "upgrade", "restore.name=a")
 		c.helmRefuses("a restore cannot change this number", "upgrade", "restore.name=a,restore.run=true,replicaCount=1", fromSnapshot)
 
 		c.helmDoes("upgrade", "restore.name=a,restore.run=true", fromSnapshot)
@@ -141,7 +141,7 @@ func TestHelmStartsMembersOnlyOnACompleteRestoreOrOnTheirOldData(t *testing.T) {
 		c.expectCluster(3, "existing")
 
 		c.helmRefuses(`under the name "b"`, "upgrade")
-		c.helmRefuses("Another restore needs another name", "upgrade", reuse, "restore.run=true")
+		c.helmRefuses("Use a different name for a new restore", "upgrade", reuse, "restore.run=true")
 		c.helmDoes("upgrade", "restore.name=b")
 	})
 }

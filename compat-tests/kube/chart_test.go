@@ -172,7 +172,7 @@ func TestChartNamesTheValueThatItRefuses(t *testing.T) {
 		"restore.name=a,restore.run=true,backup.enabled=true":         "set either restore.at or restore.revision",
 		"restore.name=a,restore.run=true,restore.snapshot=/restore/a": "this value needs restore.volume",
 		"restore.name=a,restore.at=10:42":                             "at '/restore/at'",
-		"restore.name=a,initialClusterState=new":                      "a restored store cannot have `new`",
+		"restore.name=a,initialClusterState=new":                      "`new` is not allowed for a restored cluster",
 		// These are misspelt.
 		"replicacount=5":           "additional properties 'replicacount' not allowed",
 		"auth.peer.issuer=x":       "at '/auth/peer': additional properties 'issuer' not allowed",

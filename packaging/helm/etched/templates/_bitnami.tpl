@@ -38,7 +38,7 @@ replaced.
 {{- end -}}
 {{- $rbac := .Values.auth.rbac -}}
 {{- if and $rbac.create (not (or $rbac.rootPassword $rbac.existingSecret (lookup "v1" "Secret" $namespace $full))) -}}
-{{- fail "auth.rbac: the password of root is unknown. Set rootPassword or existingSecret, or create=false for a store without users." -}}
+{{- fail "auth.rbac: the root password is unknown. Set rootPassword or existingSecret, or create=false for a store without users." -}}
 {{- end -}}
 {{- if and $running $unready (ne (int .Values.upgradeUnready) (int .Release.Revision)) -}}
 {{- printf "fromBitnami: %s is not ready, so the store could stop when another pod is replaced. Wait until it is ready, or add --set upgradeUnready=%d." $unready (int .Release.Revision) | fail -}}
@@ -46,17 +46,17 @@ replaced.
 {{- end -}}
 {{- if $running }}{{ include "etched.checkBitnamiObjects" . }}{{ end -}}
 {{- if and $running (lookup "apps/v1" "StatefulSet" $namespace $full | dig "spec" "template" "spec" "containers" list | toJson | contains "\"/bitnami/etcd\"") -}}
-{{- printf "fromBitnami: the values fit. Now run `kubectl delete statefulset %s --cascade=orphan`, and repeat this command. The pods keep running." $full | fail -}}
+{{- printf "fromBitnami: the values are compatible. Now run `kubectl delete statefulset %s --cascade=orphan`, and repeat this command. The pods keep running." $full | fail -}}
 {{- end -}}
 {{- end -}}
 
 {{/* Fails if the upgrade would change the Service's address, expose it to more clients, or delete snapshots. */}}
 {{- define "etched.checkBitnamiObjects" -}}
 {{- $full := include "etched.fullname" . -}}
-{{- $own := .Values.service -}}
+{{- $service := .Values.service -}}
 {{- with lookup "v1" "Service" .Release.Namespace $full -}}
 {{- $port := (first .spec.ports).port | int -}}
-{{- if or (ne .spec.type $own.type) (ne $port (int $own.port)) -}}
+{{- if or (ne .spec.type $service.type) (ne $port (int $service.port)) -}}
 {{- printf "service: %s has service.type=%s and service.port=%d. Keep both during the move." $full .spec.type $port | fail -}}
 {{- end -}}
 {{- if eq .spec.type "LoadBalancer" -}}
@@ -65,7 +65,7 @@ replaced.
 {{- $_ := set $needed "service.beta.kubernetes.io/load-balancer-source-ranges" (join "," .) -}}
 {{- end -}}
 {{- range $name, $value := $needed -}}
-{{- if not (hasKey (merge dict ($own.annotations | default dict) ($.Values.commonAnnotations | default dict)) $name) -}}
+{{- if not (hasKey (merge dict ($service.annotations | default dict) ($.Values.commonAnnotations | default dict)) $name) -}}
 {{- printf "service.annotations: add `%s: %q`. Otherwise the load balancer could become public." $name $value | fail -}}
 {{- end -}}
 {{- end -}}
@@ -101,8 +101,8 @@ container.
 {{- printf "fromBitnami: %s has a hook that removes its member when it stops. First upgrade Bitnami's chart with removeMemberOnContainerTermination=false, and wait until all pods are replaced." $pod | fail -}}
 {{- end -}}
 {{- with dig "securityContext" "runAsUser" 0 $container -}}
-{{- $own := merge dict ($values.containerSecurityContext | default dict) ($values.podSecurityContext | default dict) -}}
-{{- if and $own.runAsUser (ne (int $own.runAsUser) (int .)) -}}
+{{- $context := merge dict ($values.containerSecurityContext | default dict) ($values.podSecurityContext | default dict) -}}
+{{- if and $context.runAsUser (ne (int $context.runAsUser) (int .)) -}}
 {{- printf "podSecurityContext.runAsUser: the files of %s belong to the user %d." $pod (int .) | fail -}}
 {{- end -}}
 {{- end -}}
@@ -118,8 +118,8 @@ container.
 {{- if ne (int $members) (int $values.replicaCount) -}}
 {{- printf "replicaCount: the store of %s has replicaCount=%d. Keep this number during the move." $pod $members | fail -}}
 {{- end -}}
-{{- $same := dict "ETCD_INITIAL_ADVERTISE_PEER_URLS" "auth.peer.secureTransport, clusterDomain" "ETCD_LISTEN_CLIENT_URLS" "auth.client.secureTransport" "ETCD_DATA_DIR" "extraEnvVars" "ETCD_AUTO_COMPACTION_MODE" "autoCompactionMode" "ETCD_AUTO_COMPACTION_RETENTION" "autoCompactionRetention" -}}
-{{- range $name, $value := $same -}}
+{{- $unchangeable := dict "ETCD_INITIAL_ADVERTISE_PEER_URLS" "auth.peer.secureTransport, clusterDomain" "ETCD_LISTEN_CLIENT_URLS" "auth.client.secureTransport" "ETCD_DATA_DIR" "extraEnvVars" "ETCD_AUTO_COMPACTION_MODE" "autoCompactionMode" "ETCD_AUTO_COMPACTION_RETENTION" "autoCompactionRetention" -}}
+{{- range $name, $value := $unchangeable -}}
 {{- if and (hasKey $old $name) (ne (get $old $name) (get $new $name)) -}}
 {{- printf "%s: %s needs %s=%s, and would get %s." $value $pod $name (get $old $name) (get $new $name) | fail -}}
 {{- end -}}
@@ -129,16 +129,16 @@ container.
 {{- printf "extraEnvVars: %s needs ETCD_AUTH_TOKEN=%s, or members would refuse each other's tokens. A key in your own secret also needs extraVolumes and extraVolumeMounts." $pod $token | fail -}}
 {{- end -}}
 {{- /* These variables can be dropped: either only Bitnami's scripts read them, or the cluster works without them. */ -}}
-{{- $needless := "^ETCD_(ON_K8S|START_FROM_SNAPSHOT|INIT_SNAPSHOT.*|DISASTER_RECOVERY|DISABLE_.*|CLUSTER_DOMAIN|LOG_LEVEL|AUTH_TOKEN|AUTO_TLS|ROOT_PASSWORD.*)$" -}}
+{{- $droppable := "^ETCD_(ON_K8S|START_FROM_SNAPSHOT|INIT_SNAPSHOT.*|DISASTER_RECOVERY|DISABLE_.*|CLUSTER_DOMAIN|LOG_LEVEL|AUTH_TOKEN|AUTO_TLS|ROOT_PASSWORD.*)$" -}}
 {{- range $name, $_ := $old -}}
-{{- if and (hasPrefix "ETCD_" $name) (not (hasKey $new $name)) (not (regexMatch $needless $name)) -}}
-{{- printf "fromBitnami: %s would lose the variable %s. Set the same values below auth as before, or add it to extraEnvVars. An empty value drops it." $pod $name | fail -}}
+{{- if and (hasPrefix "ETCD_" $name) (not (hasKey $new $name)) (not (regexMatch $droppable $name)) -}}
+{{- printf "fromBitnami: %s would lose the variable %s. Use the same auth values as before, or add it to extraEnvVars. An empty value drops it." $pod $name | fail -}}
 {{- end -}}
 {{- end -}}
 {{- if and (or (hasKey $old "ETCD_ROOT_PASSWORD") (hasKey $old "ETCD_ROOT_PASSWORD_FILE")) (not $values.auth.rbac.create) -}}
 {{- printf "auth.rbac.create: %s has a password for root. Without this value, Helm would delete its secret." $pod | fail -}}
 {{- end -}}
 {{- if and (hasKey $old "ETCD_PEER_CERT_FILE") (not (or $values.auth.peer.existingSecret $values.auth.peer.issuerRef)) -}}
-{{- printf "auth.peer.existingSecret: %s would not trust a new authority. Name a secret with its certificate." $pod | fail -}}
+{{- printf "auth.peer.existingSecret: %s would not trust a new CA. Specify a secret that contains its current CA certificate." $pod | fail -}}
 {{- end -}}
 {{- end -}}

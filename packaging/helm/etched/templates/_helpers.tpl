@@ -103,10 +103,10 @@ pods.
 {{- $values := (index . 0).Values -}}
 {{- $labels := index . 1 -}}
 topologySpreadConstraints:
-  {{- range $key, $otherwise := $values.topologySpread }}
+  {{- range $key, $whenUnsatisfiable := $values.topologySpread }}
   - topologyKey: {{ $key }}
     maxSkew: 1
-    whenUnsatisfiable: {{ $otherwise }}
+    whenUnsatisfiable: {{ $whenUnsatisfiable }}
     # Otherwise a tainted control-plane node counts as a node with no members, which prevents every other node from
     # running a second member.
     nodeTaintsPolicy: Honor

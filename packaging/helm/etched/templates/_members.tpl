@@ -38,19 +38,19 @@ All fields are empty if Helm cannot query Kubernetes.
 {{- $record := (lookup "v1" "ConfigMap" $namespace (include "etched.record" .)).data | default dict -}}
 {{- $members := get $record "ETCD_INITIAL_CLUSTER" | splitList "," | compact -}}
 {{- $volume := false -}}
-{{- $serves := false -}}
+{{- $isAnyReady := false -}}
 {{- $ready := list -}}
 {{- range $members -}}
 {{- $name := splitList "=" . | first -}}
 {{- if lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s" $name) }}{{ $volume = true }}{{ end -}}
-{{- $one := false -}}
+{{- $isReady := false -}}
 {{- range dig "status" "conditions" list (lookup "v1" "Pod" $namespace $name) -}}
-{{- if and (eq .type "Ready") (eq .status "True") }}{{ $one = true }}{{ $serves = true }}{{ end -}}
+{{- if and (eq .type "Ready") (eq .status "True") }}{{ $isReady = true }}{{ $isAnyReady = true }}{{ end -}}
 {{- end -}}
-{{- $ready = append $ready $one -}}
+{{- $ready = append $ready $isReady -}}
 {{- end -}}
-{{- $joins := or $serves (eq (get $record "ETCD_INITIAL_CLUSTER_STATE") "existing") -}}
-{{- $found := dict "members" $members "ready" $ready "serves" $serves "joins" $joins -}}
+{{- $joins := or $isAnyReady (eq (get $record "ETCD_INITIAL_CLUSTER_STATE") "existing") -}}
+{{- $found := dict "members" $members "ready" $ready "serves" $isAnyReady "joins" $joins -}}
 {{- $found = merge $found (dict "restored" (get $record "restored") "restoring" (get $record "restoring")) -}}
 {{- $volume | ternary $found (dict "members" list "restored" "") | toYaml -}}
 {{- end -}}
@@ -100,9 +100,9 @@ data cannot bootstrap a separate cluster.
 {{/* Fails if a value requires another value that is not set, or conflicts with another value. */}}
 {{- define "etched.checkValues" -}}
 {{- range $side := list "client" "peer" -}}
-{{- $own := index $.Values.auth $side -}}
+{{- $auth := index $.Values.auth $side -}}
 {{- range list "enableAuthentication" "existingSecret" "issuerRef" "useAutoTLS" -}}
-{{- if and (get $own .) (not $own.secureTransport) -}}
+{{- if and (get $auth .) (not $auth.secureTransport) -}}
 {{- printf "auth.%s.%s: this value needs auth.%s.secureTransport=true. Otherwise, connections do not use TLS." $side . $side | fail -}}
 {{- end -}}
 {{- end -}}

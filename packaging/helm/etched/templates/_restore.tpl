@@ -48,7 +48,7 @@ ordinal.
 {{- fail "restore.name: a restore needs persistence.enabled=true." -}}
 {{- end -}}
 {{- if eq (.Values.initialClusterState | default "") "new" -}}
-{{- fail "initialClusterState: a restored store cannot have `new`. Members without data would bootstrap an empty cluster." -}}
+{{- fail "initialClusterState: `new` is not allowed for a restored cluster. Members without data would bootstrap an empty cluster." -}}
 {{- end -}}
 {{- range .Values.extraEnvVars -}}
 {{- if has .name (list "ETCD_DATA_DIR" "ETCD_WAL_DIR") -}}
@@ -88,7 +88,7 @@ ordinal.
 {{- if not $found.members -}}
 {{- else if include "etched.restoring" . -}}
 {{- if eq $name $found.restored -}}
-{{- printf "restore.name: the cluster already uses the data from the restore %q. Another restore needs another name." $name | fail -}}
+{{- printf "restore.name: the cluster already uses the data from the restore %q. Use a different name for a new restore." $name | fail -}}
 {{- end -}}
 {{- if ne (len $found.members) (int .Values.replicaCount) -}}
 {{- printf "replicaCount: a restore cannot change this number. Use %d." (len $found.members) | fail -}}
@@ -101,6 +101,6 @@ ordinal.
 {{- end -}}
 {{- end -}}
 {{- else if ne $name $found.restored -}}
-{{- printf "restore.name: the members have their data under the name %q, and would start on other data. Keep this name, or begin a restore with restore.run=true." $found.restored | fail -}}
+{{- printf "restore.name: the members have their data under the name %q, and would start with different data. Keep this name, or begin a restore with restore.run=true." $found.restored | fail -}}
 {{- end -}}
 {{- end -}}

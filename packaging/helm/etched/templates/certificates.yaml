@@ -1,10 +1,10 @@
 {{- $full := include "etched.fullname" . }}
 {{- $domain := include "etched.domain" . }}
 {{- range $side := list "client" "peer" }}
-{{- $own := index $.Values.auth $side }}
-{{- if and $own.secureTransport (not $own.existingSecret) (not $own.useAutoTLS) }}
+{{- $auth := index $.Values.auth $side }}
+{{- if and $auth.secureTransport (not $auth.existingSecret) (not $auth.useAutoTLS) }}
 {{- $authority := printf "%s-%s-ca" $full $side }}
-{{- if not $own.issuerRef }}
+{{- if not $auth.issuerRef }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Issuer
@@ -44,7 +44,7 @@ metadata:
   {{- include "etched.metadata" (dict "root" $) | nindent 2 }}
 spec:
   secretName: {{ include "etched.certificateSecret" (list $ $side) }}
-  issuerRef: {{- $own.issuerRef | default (dict "name" $authority "kind" "Issuer") | toYaml | nindent 4 }}
+  issuerRef: {{- $auth.issuerRef | default (dict "name" $authority "kind" "Issuer") | toYaml | nindent 4 }}
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   usages: [digital signature, key encipherment, server auth, client auth]
   dnsNames:

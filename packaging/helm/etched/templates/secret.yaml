@@ -1,7 +1,7 @@
 {{- if and .Values.auth.rbac.create (not .Values.auth.rbac.existingSecret) }}
 {{- $name := include "etched.fullname" . }}
-{{- $there := lookup "v1" "Secret" .Release.Namespace $name | default dict }}
-{{- $before := dig "data" "etcd-root-password" "" $there | b64dec }}
+{{- $existing := lookup "v1" "Secret" .Release.Namespace $name | default dict }}
+{{- $before := dig "data" "etcd-root-password" "" $existing | b64dec }}
 apiVersion: v1
 kind: Secret
 metadata:

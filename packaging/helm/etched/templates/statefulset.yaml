@@ -35,10 +35,10 @@ spec:
           args: {{- toYaml . | nindent 12 }}
           {{- end }}
           env:
-            {{- $given := list }}
-            {{- range .Values.extraEnvVars }}{{ $given = append $given .name }}{{ end }}
+            {{- $overridden := list }}
+            {{- range .Values.extraEnvVars }}{{ $overridden = append $overridden .name }}{{ end }}
             {{- range include "etched.environment" . | fromYamlArray }}
-            {{- if not (has .name $given) }}{{ list . | toYaml | nindent 12 }}{{ end }}
+            {{- if not (has .name $overridden) }}{{ list . | toYaml | nindent 12 }}{{ end }}
             {{- end }}
             {{- with .Values.extraEnvVars }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
