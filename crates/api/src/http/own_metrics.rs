@@ -78,7 +78,7 @@ fn conditions(text: &mut String, api: &Api) {
     let is_alone = member.cluster.members().len() < 2;
     let has_removed_quorum = metrics.forced_start.has_removed_quorum(member.member_id);
     let states = [
-        (Condition::AuthDisabled, root_user::is_unprotected(member)),
+        (Condition::AuthDisabled, root_user::is_unprotected(&member.config, &member.auth)),
         (Condition::DirectoryGone, member.store.lacks_directory()),
         (Condition::FileGone, member.store.lacks_file()),
         (Condition::ForceNewCluster, is_forced && !is_alone),

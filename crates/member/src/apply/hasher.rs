@@ -9,6 +9,7 @@ use etched_mvcc::{Record, Revision};
 
 use crate::repair::evidence::removals::Removal;
 use crate::repair::evidence::repair_state::RepairState;
+use crate::state::cluster::SharedCluster;
 use crate::state::gate::Gate;
 use crate::state::member::MemberState;
 
@@ -50,7 +51,7 @@ impl Hasher {
     /// Updates the hashed state with the result of a request. `revoked` is the lease that the request tried to revoke.
     pub(crate) fn on_result(
         &mut self,
-        member: &MemberState,
+        auth: &Auth,
         response: &Result<ApplyResponse, Error>,
         revoked: i64,
     ) {
@@ -61,7 +62,7 @@ impl Hasher {
             Ok(ApplyResponse::LeaseRevoked) => {
                 self.lease_sum = self.lease_sum.wrapping_sub(mix(revoked as u64))
             }
-            Ok(ApplyResponse::Auth(_)) => self.auth_revision = auth_revision(&member.auth),
+            Ok(ApplyResponse::Auth(_)) => self.auth_revision = auth_revision(auth),
             _ => {}
         }
     }
@@ -82,7 +83,12 @@ impl Hasher {
     }
 
     /// Records a member's removal. Called before a valid membership change is applied.
-    pub(crate) fn before_conf_change(state: &MemberState, index: u64, change: &ConfChange) {
+    pub(crate) fn before_conf_change(
+        cluster: &SharedCluster,
+        repair: &RepairState,
+        index: u64,
+        change: &ConfChange,
+    ) {
         // Removals created by `--force-new-cluster` have no request id. They are not recorded, because those members
         // are expected to rejoin.
         if change.kind != ConfChangeKind::RemoveNode || change.id == 0 {
@@ -91,24 +97,25 @@ impl Hasher {
         let member_id = change.node_id;
         let replaced = serde_json::from_slice(&change.context).ok();
         let peer_urls =
-            state.cluster.read().members.get(&member_id).map(|member| member.peer_urls.clone());
+            cluster.read().members.get(&member_id).map(|member| member.peer_urls.clone());
         let removal =
             Removal { index, member_id, peer_urls: peer_urls.unwrap_or_default(), replaced };
-        state.repair.forks.forget(member_id);
-        state.repair.removals.lock().add(removal);
-        state.repair.changed.notify_one();
+        repair.forks.forget(member_id);
+        repair.removals.lock().add(removal);
+        repair.changed.notify_one();
     }
 
     /// Adds the rolling hashes of a batch that ends at index `applied`. `records` are the new records of that batch.
     pub(crate) fn finish_batch(
         &mut self,
-        member: &MemberState,
+        cluster: &SharedCluster,
+        repair: &RepairState,
         applied: u64,
         mut records: &[(Revision, Record)],
     ) {
-        member.repair.history.lock().record(applied, self.term.0, None);
-        let has_others = self.is_enabled && member.cluster.read().members.len() > 1;
-        let mut hashes = member.repair.hashes.lock();
+        repair.history.lock().record(applied, self.term.0, None);
+        let has_others = self.is_enabled && cluster.read().members.len() > 1;
+        let mut hashes = repair.hashes.lock();
         if !has_others && let Some((_, state)) = self.batch.drain(..).next_back() {
             hashes.restart_at(applied, state);
         }

@@ -163,7 +163,12 @@ impl Apply {
             match apply.applier.validate_conf_change(change) {
                 Ok(valid) => {
                     let conf_state = in_raft()?;
-                    Hasher::before_conf_change(&apply.member, entry.index, change);
+                    Hasher::before_conf_change(
+                        &apply.member.cluster,
+                        &apply.member.repair,
+                        entry.index,
+                        change,
+                    );
                     report::change(&apply.member.identity, &apply.member.cluster, &valid);
                     let members = apply.applier.change_members(valid.clone(), conf_state);
                     Ok(Ok((valid, ApplyResponse::Members(members))))
@@ -211,7 +216,12 @@ impl Apply {
         let batch = self.applier.finish_batch(self.applied)?;
         let member = &self.member;
         let status = &self.member.raft.status;
-        self.hasher.finish_batch(member, self.applied.index, &batch.commit.records);
+        self.hasher.finish_batch(
+            &member.cluster,
+            &member.repair,
+            self.applied.index,
+            &batch.commit.records,
+        );
         if let Some(audit) = member.audit.as_ref() {
             self.unaudited_deletions
                 .drain(..)
@@ -309,7 +319,7 @@ impl Apply {
             self.member.older_members.check_disputed_refusal(entry, &caller, error);
         }
         self.record_metrics(operation, put_bytes, &response, took);
-        self.hasher.on_result(&self.member, &response, revoked);
+        self.hasher.on_result(&self.member.auth, &response, revoked);
         self.record_entry(entry, response.as_ref().err());
         let revision = self.applier.revision();
         if revision > before && !is_logged && self.member.audit.is_some() {

@@ -39,6 +39,11 @@ impl Authorizer {
         self.auth.caller(credentials, || self.lifecycle.now())
     }
 
+    /// Returns the caller's name for the audit log; see [`Auth::caller_name`].
+    pub fn caller_name(&self, credentials: &Credentials) -> String {
+        self.auth.caller_name(credentials, || self.lifecycle.now())
+    }
+
     /// Returns whether the caller's token may come from an entry that is not applied locally yet, so that its validity
     /// is unknown. Always false for a single member.
     pub fn is_token_ahead(&self, credentials: &Credentials) -> bool {

@@ -11,7 +11,7 @@
 use etched_apply::error::Error;
 use etched_apply::raft_request::RequestKind;
 use etched_audit::{Origin, Outcome};
-use etched_authentication::{NoCredentials, Passwords};
+use etched_authentication::{Auth, NoCredentials, Passwords};
 use etched_datadir::error::StartError;
 use etched_proto::etcdserverpb as pb;
 use prost::Message;
@@ -48,17 +48,18 @@ const FIRST_REVISION: i64 = 1;
 
 /// Returns whether [`create`] still has to create the root user and enable authentication.
 pub(crate) fn is_missing(member: &MemberState) -> bool {
-    is_unprotected(member) && member.reader.current_revision() <= FIRST_REVISION
+    is_unprotected(&member.config, &member.auth)
+        && member.reader.current_revision() <= FIRST_REVISION
 }
 
 /// Returns whether a root password is configured but authentication is disabled.
-pub fn is_unprotected(member: &MemberState) -> bool {
-    member.config.root_password.is_some() && !member.auth.is_enabled()
+pub fn is_unprotected(config: &Config, auth: &Auth) -> bool {
+    config.root_password.is_some() && !auth.is_enabled()
 }
 
 /// Warns if a root password is configured but authentication remains disabled.
 pub fn report(member: &MemberState) {
-    if is_unprotected(member) {
+    if is_unprotected(&member.config, &member.auth) {
         tracing::warn!(
             "authentication stays disabled: the root password only takes effect on an empty database"
         );

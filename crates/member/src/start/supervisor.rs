@@ -24,6 +24,7 @@ use crate::repair::standby::{self, Start, StartContext};
 use crate::state::clock;
 use crate::state::config::Config;
 use crate::state::member::MemberState;
+use crate::store::database::Store;
 
 /// Initial backoff before a restart after running out of space. It doubles up to `SPACE_BACKOFF_MAX`.
 const SPACE_BACKOFF_MIN: Duration = Duration::from_millis(250);
@@ -160,7 +161,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
                 }
                 StopReason::Failed => {
                     let failure = state.lifecycle.failure().expect("set before the phase");
-                    let Some(restart) = self.after_failure(&state, failure) else {
+                    let Some(restart) = self.after_failure(&state.store, failure) else {
                         return Err(Exit::Failed(Box::new(member), failure.clone()));
                     };
                     Ok(restart)
@@ -181,10 +182,10 @@ impl<'h, H: Host> Supervisor<'h, H> {
 
     fn after_failure(
         &mut self,
-        member: &MemberState,
+        store: &Store,
         Failure { cause, message }: &Failure,
     ) -> Option<Restart> {
-        if member.store.damage().is_some() {
+        if store.damage().is_some() {
             self.files.verify_at_next_start();
         }
         match cause {
@@ -195,7 +196,7 @@ impl<'h, H: Host> Supervisor<'h, H> {
             }
             // If only the saved index is damaged, a restart removes it. Try this only once, because the restart may not
             // detect the damage.
-            Cause::Data(_) if !self.has_checked_index && member.store.may_have_damaged_index() => {
+            Cause::Data(_) if !self.has_checked_index && store.may_have_damaged_index() => {
                 tracing::error!(
                     error = message,
                     "the database is damaged; restarting the member to check it"

@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_audit::{Audit, Origin, Outcome, is_always_logged};
-use etched_authentication::{Auth, Credentials};
-use etched_member::lifecycle::Lifecycle;
-use etched_member::state::member::MemberState;
+use etched_authentication::Credentials;
+use etched_member::auth::callers::Authorizer;
 use tonic::{Code, Status};
 
 use etched_net::grpc::{Method, MethodKind};
@@ -39,9 +38,9 @@ impl AuditedCall {
         self.address
     }
 
-    pub(super) fn received(&mut self, member: &MemberState, audit: &Audit, request: &Bytes) {
+    pub(super) fn received(&mut self, authorizer: &Authorizer, audit: &Audit, request: &Bytes) {
         if is_always_logged(self.method.path()) {
-            let origin = origin(&member.lifecycle, &member.auth, &self.credentials, self.address);
+            let origin = origin(authorizer, &self.credentials, self.address);
             audit.on_call_start(&origin, self.method.path(), request);
             self.origin = Some(origin);
         }
@@ -51,7 +50,7 @@ impl AuditedCall {
     /// Logs the call, at most once. A missing result means that the client cancelled the call.
     pub(super) fn end(
         &mut self,
-        member: &MemberState,
+        authorizer: &Authorizer,
         audit: &Audit,
         result: Option<Result<&Bytes, &Status>>,
     ) {
@@ -69,9 +68,8 @@ impl AuditedCall {
             _ => return,
         };
         let origin = self.origin.take();
-        let origin = origin.unwrap_or_else(|| {
-            self::origin(&member.lifecycle, &member.auth, &self.credentials, self.address)
-        });
+        let origin =
+            origin.unwrap_or_else(|| self::origin(authorizer, &self.credentials, self.address));
         audit.on_call_end(&origin, self.method.path(), self.request.as_ref(), outcome);
     }
 
@@ -87,12 +85,11 @@ impl AuditedCall {
 }
 
 pub(super) fn origin(
-    lifecycle: &Lifecycle,
-    auth: &Auth,
+    authorizer: &Authorizer,
     credentials: &Credentials,
     address: Option<SocketAddr>,
 ) -> Origin {
-    Origin { user: auth.caller_name(credentials, || lifecycle.now()), address }
+    Origin { user: authorizer.caller_name(credentials), address }
 }
 
 /// Whether a write that failed with this status may still be applied. Errors are matched by message, because the lock

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use etched_apply::error::Error;
 use etched_audit::{Audit, Outcome};
 use etched_authentication::Credentials;
+use etched_member::auth::callers::Authorizer;
 use etched_member::lifecycle::{Impairment, Phase};
 use etched_member::state::member::MemberState;
 use etched_proto::etcdserverpb as pb;
@@ -82,14 +83,14 @@ impl CallGuard {
 
     /// Writes the call's outcome to the audit log, at most once. `None` means that the client cancelled the call.
     fn audit(&self, result: Option<Result<&Bytes, &Status>>) {
-        self.with_audit(|call, member, audit| call.end(member, audit, result));
+        self.with_audit(|call, authorizer, audit| call.end(authorizer, audit, result));
     }
 
-    fn with_audit(&self, record: impl FnOnce(&mut AuditedCall, &MemberState, &Audit)) {
+    fn with_audit(&self, record: impl FnOnce(&mut AuditedCall, &Authorizer, &Audit)) {
         let Some(call) = self.audited() else { return };
         let member = &self.frontend.latest().member;
         if let Some(audit) = &member.audit {
-            record(&mut call.borrow_mut(), member, audit);
+            record(&mut call.borrow_mut(), &member.authorizer, audit);
         }
     }
 
@@ -97,7 +98,7 @@ impl CallGuard {
     pub(crate) fn on_request(&self, request: &Bytes) {
         self.frontend.record_received(self.method, request.len());
         self.client.add_received(request.len());
-        self.with_audit(|call, member, audit| call.received(member, audit, request));
+        self.with_audit(|call, authorizer, audit| call.received(authorizer, audit, request));
     }
 
     /// Records the response of a unary call, before compression.
@@ -173,7 +174,7 @@ impl WatchAudit {
         let Some(audit) = member.audit.as_ref() else { return };
         let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         let request = pb::WatchRequest { request_union }.encode_to_vec().into();
-        let origin = audited::origin(&member.lifecycle, &member.auth, credentials, self.address);
+        let origin = audited::origin(&member.authorizer, credentials, self.address);
         audit.on_call_end(
             &origin,
             Method::Watch.path(),

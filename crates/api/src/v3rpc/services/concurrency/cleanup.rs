@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use etched_apply::raft_request::RequestKind;
 use etched_apply::response::Outcome;
-use etched_member::state::member::MemberState;
+use etched_member::state::proposals::Proposals;
 use etched_proto::etcdserverpb as pb;
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -61,7 +61,12 @@ impl Cleanup {
     pub(super) fn start(frontend: &Frontend, key: AbandonedKey) -> Self {
         let api = frontend.latest();
         let deadline = Instant::now() + frontend.config.request_timeout();
-        Self { outcome: key.propose_deletion(&api.member, false), run: api.run, key, deadline }
+        Self {
+            outcome: key.propose_deletion(&api.member.proposals, false),
+            run: api.run,
+            key,
+            deadline,
+        }
     }
 
     /// Repeats the deletion until it is applied or the server stops.
@@ -84,7 +89,7 @@ impl Cleanup {
                 deadline = Instant::now() + frontend.config.request_timeout();
             }
             run = api.run;
-            outcome = key.propose_deletion(&api.member, is_late);
+            outcome = key.propose_deletion(&api.member.proposals, is_late);
         }
         frontend.held_keys.finish_deletion(&key.key);
     }
@@ -92,7 +97,7 @@ impl Cleanup {
 
 impl AbandonedKey {
     /// Proposes the deletion as the server itself, because the caller may have lost its permission.
-    fn propose_deletion(&self, member: &MemberState, is_late: bool) -> oneshot::Receiver<Outcome> {
+    fn propose_deletion(&self, proposals: &Proposals, is_late: bool) -> oneshot::Receiver<Outcome> {
         let LastPut { created, precedes_win, .. } = self.last_put;
         let mut txn = delete_txn(&self.key, created);
         txn.compare.push(self.compare_unmodified());
@@ -103,7 +108,7 @@ impl AbandonedKey {
                 failure: vec![op(request_op::Request::RequestTxn(txn))],
             };
         }
-        member.proposals.submit_as_server(RequestKind::Txn, &txn.encode_to_vec())
+        proposals.submit_as_server(RequestKind::Txn, &txn.encode_to_vec())
     }
 
     fn compare_unmodified(&self) -> pb::Compare {
