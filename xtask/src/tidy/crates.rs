@@ -292,11 +292,7 @@ const RULES: [CrateRule; 42] = [
         may_use: &["etched-cli", "etched-logging", "etched-server"],
         must_not_reach: &[],
     },
-    CrateRule {
-        name: "etched-logging",
-        may_use: &["etched-cli", "etched-server"],
-        must_not_reach: &[],
-    },
+    CrateRule { name: "etched-logging", may_use: &["etched-cli"], must_not_reach: &[] },
     CrateRule {
         name: "etchedutl",
         may_use: &[
