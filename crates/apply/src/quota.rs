@@ -1,4 +1,4 @@
-//! Estimates the bytes that a request adds. `MemberState::check_quota` in `etched_member` compares them with the quota.
+//! Estimates the bytes that a request adds. `Space::check_quota` in `etched_member` compares them with the quota.
 
 use etched_proto::etcdserverpb as pb;
 

@@ -27,8 +27,8 @@ const ROOT_PASSWORD_FILE: &str = "ETCD_ROOT_PASSWORD_FILE";
 const DEFAULT_PREFIX: &str = "ETCHED_DEFAULT_";
 
 /// The variable for feature gates that apply in addition to `--feature-gates`. It lets a deployment manifest set gates
-/// while the flag remains available to the manifest's users. etcd and older etched releases ignore this variable, but
-/// would reject an unknown gate in the flag.
+/// while the flag remains available to the manifest's users. etcd ignores this variable, but would reject an unknown
+/// gate in the flag.
 const BASE_GATES: &str = "ETCHED_FEATURE_GATES";
 
 /// The environment, sorted by name.

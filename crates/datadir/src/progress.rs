@@ -55,6 +55,10 @@ impl Records for StorageWithProgress {
         })
     }
 
+    fn run_in_parallel(&self, work: &(dyn Fn() + Sync)) {
+        self.storage.run_in_parallel(work);
+    }
+
     fn scan_all(&self, parts: &mut [&mut VisitPart<'_>]) -> Result<(), RecordsError> {
         let counted = |part| {
             let part: &mut VisitPart<'_> = part;

@@ -7,7 +7,7 @@
 //! Failpoints exist only in a build with `cargo build -p etched --features failpoints`. In other builds, the functions
 //! in this file are no-ops, and the environment variables have no effect.
 //!
-//! The `fail` crate is not used because it has a different term syntax, no counts and no HTTP interface.
+//! The `fail` crate is not used, because etcd's suite needs gofail's term syntax and HTTP interface.
 
 mod http;
 mod names;

@@ -1,9 +1,10 @@
 //! Size-based rotation of log files.
 //!
-//! As in etcd, `etcd.log` is renamed to `etcd-2026-11-23T04-38-24.748.log` in the same directory. Existing rotation
-//! crates put the timestamp after the extension instead. Rotated files are deleted when they exceed the age or count
-//! limit. If compression is enabled, a background thread compresses them to `.gz` files, so that logging does not
-//! block.
+//! As in etcd, `etcd.log` is renamed to `etcd-2026-11-23T04-38-24.748.log` in the same directory. Rotated files are
+//! deleted when they exceed the age or count limit. If compression is enabled, a background thread compresses them to
+//! `.gz` files, so that logging does not block.
+//!
+//! flexi_logger can produce the same names, but it would add a second logger to save about 200 lines.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};

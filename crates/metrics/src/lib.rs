@@ -155,7 +155,7 @@ metrics! {
         "Time taken by one write to the WAL, excluding the fsync.", 0.001, 14);
     pub wal_fsync: Histogram = histogram(r, "etcd_disk_wal_fsync_duration_seconds",
         "Time taken by one fsync of the WAL.", 0.001, 14);
-    pub log_times: wal_latency::WalLatency = wal_latency::WalLatency::default();
+    pub wal_latency: wal_latency::WalLatency = wal_latency::WalLatency::default();
     pub backend_commit: Histogram = histogram(r, "etcd_disk_backend_commit_duration_seconds",
         "Time taken by one database commit.", 0.001, 14);
     pub backend_snapshot: Histogram = histogram(r, "etcd_disk_backend_snapshot_duration_seconds",

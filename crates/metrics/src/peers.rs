@@ -17,7 +17,7 @@ pub fn render_known_peers(text: &mut String, local_id: u64, cluster: &Cluster) {
 }
 
 /// Renders the metrics of the peer transport.
-pub fn render(text: &mut String, _local_id: u64, metrics: &Metrics) {
+pub fn render(text: &mut String, metrics: &Metrics) {
     let encoded = TextEncoder::new().encode_utf8(&metrics.gather(), text);
     encoded.expect("gathered metrics are well formed, and writing to a string cannot fail");
 }

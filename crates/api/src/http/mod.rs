@@ -361,7 +361,7 @@ fn render_metrics(api: &Api) -> Vec<u8> {
     api.methods.render(&mut text, member.config.extensive_metrics);
     etched_metrics::peers::render_known_peers(&mut text, member.member_id, &member.cluster.read());
     if let Some(transport) = member.peers.transport() {
-        etched_metrics::peers::render(&mut text, member.member_id, transport.metrics());
+        etched_metrics::peers::render(&mut text, transport.metrics());
     }
     own_metrics::render(&mut text, api);
     out.extend_from_slice(text.as_bytes());

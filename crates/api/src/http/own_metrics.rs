@@ -32,7 +32,7 @@ pub(super) fn render(text: &mut String, api: &Api) {
         "1 for each peer that is waiting in standby. A label gives the reason.",
         waiting,
     );
-    api.member.metrics.log_times.render(text, clock::now());
+    api.member.metrics.wal_latency.render(text, clock::now());
     let delay = api.member.metrics.tick_delays.median(clock::now()).unwrap_or_default();
     let help = "Median delay of the most recent raft ticks.";
     Family::new(text, "etched_recent_tick_delay_seconds", "gauge", help)

@@ -2,6 +2,7 @@
 
 mod completion;
 mod config_file;
+mod flag_reference;
 mod old_settings;
 mod settings;
 mod slips;

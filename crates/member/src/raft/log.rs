@@ -117,7 +117,7 @@ impl<D: Disk> Log<D> {
     /// Calls [`Node::advance_inline`], which writes on this thread.
     pub(super) fn advance_inline(&self, node: &mut Node) -> Result<Output, Error> {
         let mut locked = self.shared_log.writer.lock();
-        self.shared_log.member.metrics.log_times.begin_write(clock::now());
+        self.shared_log.member.metrics.wal_latency.begin_write(clock::now());
         let output = node
             .advance_inline(locked.writer())
             .map_err(|error| self.shared_log.record_error(error))?;
@@ -152,7 +152,7 @@ impl<D: Disk> Log<D> {
     /// [`Event::Persisted`] or [`Event::Failed`].
     pub(super) fn append(&self, append: Append) {
         self.shared_log.waiting_bytes.fetch_add(bytes(&append), Ordering::Relaxed);
-        self.shared_log.member.metrics.log_times.begin_write(clock::now());
+        self.shared_log.member.metrics.wal_latency.begin_write(clock::now());
         self.shared_log.jobs.push(Job::Append(append));
     }
 
@@ -287,7 +287,7 @@ impl<D: Disk> SharedLog<D> {
         });
         // Start timing the write before taking the lock, because the flusher may hold the lock while its own fsync
         // hangs.
-        self.member.metrics.log_times.begin_write(clock::now());
+        self.member.metrics.wal_latency.begin_write(clock::now());
         let mut locked = self.writer.lock();
         locked.largest = BATCH_BYTES_MAX;
         let number = locked
@@ -359,7 +359,7 @@ impl<D: Disk> LockedWriter<D> {
         writer.take_times(&mut self.times);
         member.timings.logged(writer.last_index(), &self.times);
         member.raft.status.wal_bytes.store(writer.bytes(), Ordering::Relaxed);
-        member.metrics.log_times.end_write(clock::now(), &self.times.syncs);
+        member.metrics.wal_latency.end_write(clock::now(), &self.times.syncs);
         observe(&self.times, &member.metrics);
         report_slow_disk(&self.times, &member.config, &member.metrics);
     }
@@ -417,7 +417,7 @@ fn report_slow_disk(times: &IoTimes, config: &Config, metrics: &Metrics) {
     const EXPECTED_MIN: Duration = Duration::from_millis(100);
     let expected = config.warning_apply.max(EXPECTED_MIN);
     for took in times.syncs.iter().filter(|took| **took > expected) {
-        if metrics.log_times.recent_sync(clock::now()) > Some(expected) {
+        if metrics.wal_latency.recent_sync(clock::now()) > Some(expected) {
             tracing::warn!(
                 ?took,
                 "expected-duration" = ?expected,

@@ -86,7 +86,7 @@ const TABLE: &[Row] = &[
     (Exemption::RequestEndedBySnapshot, "FAILOVER.md#leader-failure", 5),
     (Exemption::HashOfEmptyStore, "COMPAT.md#clusters", 5),
     (Exemption::LateCheckpointedRenewal, "COMPAT.md#leases-locks-and-elections", 10),
-    (Exemption::QuorumLostWithRemovedLeader, "RELIABILITY.md#known-gaps", 5),
+    (Exemption::QuorumLostWithRemovedLeader, "KNOWN_BUGS.md#known-defects", 5),
     (Exemption::QuorumLostOnPurpose, "RESTORE.md#the-quorum-is-lost-for-good", 25),
     (Exemption::WritesLostByForce, "RESTORE.md#recover-the-remaining-data", 2),
     (Exemption::RepeatedRestoreUndone, "RESTORE.md#without-the-folder", 90),
@@ -134,7 +134,7 @@ const TABLE: &[Row] = &[
         8,
     ),
     (Exemption::LeaseLostInSilence, "FAILOVER.md#a-member-that-cannot-serve", 3),
-    (Exemption::LeaseLostToLogins, "FAILOVER.md#a-member-that-cannot-serve", 2),
+    (Exemption::LeaseLostToLogins, "FAILOVER.md#leases-during-a-fault", 2),
     (
         Exemption::LeaseLostToFirstLogin,
         "decisions/0033-clusters-are-simulated-in-one-thread.md#limits-shared-with-etcd",

@@ -22,6 +22,7 @@ impl Wake for Unpark {
 
 /// Each revision writes the watched key, so a watcher must see every revision number.
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the test needs concurrent readers")]
 fn readers_see_every_revision_while_apply_compaction_and_catch_up_run() {
     let Server { apply, mut catch_up } = Server::new();
     apply.hub.set_reserve(2_000);

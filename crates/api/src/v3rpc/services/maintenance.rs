@@ -53,7 +53,7 @@ pub(crate) async fn require_root(
 /// Adds a header to a `Status` response while a WAL write hangs. A single-member cluster still serves reads in that
 /// state, so the header is the only way for `etchedutl status` to detect the hang on a port that serves no metrics.
 pub(in crate::v3rpc) fn report_hanging_write(metrics: &Metrics, headers: &mut HeaderMap) {
-    let pending = metrics.log_times.write_pending(clock::now());
+    let pending = metrics.wal_latency.write_pending(clock::now());
     if pending >= Duration::from_secs(1) {
         headers.insert("etched-wal-write-pending-ms", (pending.as_millis() as u64).into());
     }
