@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etched_authentication::KeptTokens;
+use etched_authentication::SavedTokens;
 use etched_member::lifecycle::Transition;
 use etched_member::state::clock;
 use etched_member::state::member::MemberState;
@@ -15,7 +15,7 @@ use crate::state::Frontend;
 
 pub struct KeptState {
     frontend: Arc<Frontend>,
-    tokens: KeptTokens,
+    tokens: SavedTokens,
     /// Whether the member had published its name and URLs to the cluster. If so, it accepts clients immediately after
     /// the restart, because under load it might never catch up far enough to apply a new publish proposal.
     is_published: bool,

@@ -12,7 +12,7 @@ use super::{Auth, TokenProvider};
 
 /// The simple tokens that are preserved while a member restarts from a snapshot, together with the users and roles from
 /// before the restart.
-pub struct KeptTokens {
+pub struct SavedTokens {
     tokens: SimpleTokens,
     users: Arc<Users>,
 }
@@ -46,16 +46,16 @@ impl Auth {
     }
 
     /// Copies the tokens of a member that has stopped. Its remaining calls still need them.
-    pub fn copy_tokens(&self) -> KeptTokens {
+    pub fn copy_tokens(&self) -> SavedTokens {
         let mut tokens = SimpleTokens::default();
         self.with_simple_tokens(|current| tokens = current.clone());
-        KeptTokens { tokens, users: Arc::clone(&self.users) }
+        SavedTokens { tokens, users: Arc::clone(&self.users) }
     }
 
     /// Restores the tokens of users whose password hash is unchanged. `offset` is how much later the current clock
     /// started than the clock that `saved` used. No entry may be applied during this call.
-    pub fn restore_tokens(&self, saved: KeptTokens, offset: Duration) {
-        let KeptTokens { mut tokens, users: before } = saved;
+    pub fn restore_tokens(&self, saved: SavedTokens, offset: Duration) {
+        let SavedTokens { mut tokens, users: before } = saved;
         // While authentication is disabled this returns `None` for every user, so no token is kept.
         let hash = |users: &Users, name: &str| {
             users.password(name).ok().and_then(|password| password.hash)

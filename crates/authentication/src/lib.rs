@@ -31,7 +31,7 @@ use etched_apply::users::Users;
 use etched_auth_store::{Action, Caller, LeaseKeys, Password, SimpleTokens, split_token};
 use parking_lot::Mutex;
 
-pub use after_apply::KeptTokens;
+pub use after_apply::SavedTokens;
 pub use config::{AuthConfig, JwtOptions, TokenKind};
 use credentials::fingerprint;
 pub use credentials::{Credentials, HasCredentials, NoCredentials};

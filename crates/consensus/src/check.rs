@@ -26,7 +26,7 @@ pub enum InvalidMessage {
     Type(i32),
     /// The message is for another member.
     #[error("the message is for member {0:x}")]
-    NotForMe(u64),
+    WrongRecipient(u64),
     /// The sender is missing, or is this member itself, which is allowed only for a proposal.
     #[error("the message has the invalid sender {0:x}")]
     Sender(u64),
@@ -167,7 +167,7 @@ fn check_envelope(
         _ => return Err(InvalidMessage::Type(kind.into())),
     };
     if message.to() != view.id {
-        return Err(InvalidMessage::NotForMe(message.to()));
+        return Err(InvalidMessage::WrongRecipient(message.to()));
     }
     // A deposed leader forwards a proposal under the id of its original sender, who may be the new leader.
     let is_own_proposal = kind == Type::MsgProp && message.from() == view.id;

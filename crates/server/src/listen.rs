@@ -389,7 +389,7 @@ where
     // Boxed, so that plaintext connections do not reserve space for the handshake's future.
     let handshake = Box::pin(async {
         if endpoint.plain {
-            match tls.begins_secure(&stream).await? {
+            match tls.starts_with_tls(&stream).await? {
                 Some(true) => {}
                 Some(false) => return Ok(Accepted::Plain(stream)),
                 None => return Ok(Accepted::Refused),

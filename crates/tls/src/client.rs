@@ -97,7 +97,7 @@ impl Client {
 
     /// Adds the requirements in `expected` to the checks for renewed certificate files.
     #[must_use]
-    pub fn renewing_for(self, expected: Expected) -> Self {
+    pub fn with_renewal_checks(self, expected: Expected) -> Self {
         locked(&self.current).value.credentials.rules.expected = expected;
         self
     }

@@ -145,7 +145,7 @@ pub enum Damage {
     },
     /// An entry has a lower term than the entry before it.
     #[error("entry {index} has term {found}, the one before has {before}")]
-    TermBack {
+    TermDecreased {
         /// Index of the entry.
         index: u64,
         /// Its term.

@@ -506,7 +506,7 @@ impl<'a> Replay<'a> {
         if let Some(before) = entries.last().filter(|before| before.term > entry.term) {
             let index = entry.index;
             let before = before.term;
-            return Err(Damage::TermBack { index, found: entry.term, before });
+            return Err(Damage::TermDecreased { index, found: entry.term, before });
         }
         let index = entry.index;
         let bytes = entry.data.len();
@@ -562,7 +562,7 @@ impl<'a> Replay<'a> {
             let index = first.index;
             let found = first.term;
             let before = self.at.term;
-            return Err(Damage::TermBack { index, found, before });
+            return Err(Damage::TermDecreased { index, found, before });
         }
         Ok((self.contents, self.last_index))
     }

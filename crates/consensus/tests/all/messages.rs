@@ -90,7 +90,7 @@ fn senders_and_receivers_must_be_right() {
         assert_eq!(step_follower(invalid), Err(InvalidMessage::Sender(from)));
     }
     let invalid = Message { to: Some(3), ..heartbeat.clone() };
-    assert_eq!(step_follower(invalid), Err(InvalidMessage::NotForMe(3)));
+    assert_eq!(step_follower(invalid), Err(InvalidMessage::WrongRecipient(3)));
     let from_non_member = Message { from: Some(9), ..message(MessageType::MsgAppResp, 5) };
     assert_eq!(step_follower(from_non_member), Err(InvalidMessage::UnknownPeer(9)));
     // As in etcd, the leader need not be a known member, because a joining member knows no members yet.

@@ -97,7 +97,7 @@ impl TlsAcceptor {
     /// Returns an acceptor that shares the limits of `self`, and also checks the names in a client's certificate
     /// against the client's address. The check stays off if `skip_client_san_verification` is set.
     #[must_use]
-    pub fn comparing_names(&self) -> Self {
+    pub fn with_name_check(&self) -> Self {
         Self { compare_names: !self.tls().info().skip_client_san_verification, ..self.clone() }
     }
 
@@ -108,8 +108,8 @@ impl TlsAcceptor {
 
     /// Returns whether the client starts with a TLS handshake, for listeners that accept both TLS and plaintext.
     /// Returns None if the client sends nothing in time, or if too many connections are pending.
-    pub async fn begins_secure(&self, stream: &impl Peek) -> io::Result<Option<bool>> {
-        let first = self.state.hellos.wait_for(stream.begins_secure());
+    pub async fn starts_with_tls(&self, stream: &impl Peek) -> io::Result<Option<bool>> {
+        let first = self.state.hellos.wait_for(stream.starts_with_tls());
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, first).await {
             Ok(Ok(is_tls)) => is_tls.map(Some),
             Ok(Err(_)) | Err(_) => Ok(None),
@@ -227,17 +227,17 @@ fn truncate_for_log(text: &str) -> &str {
 #[allow(async_fn_in_trait, reason = "a connection stays on its thread")]
 pub trait Peek {
     /// Waits for the first byte. Returns whether the client begins with a TLS handshake.
-    async fn begins_secure(&self) -> io::Result<bool>;
+    async fn starts_with_tls(&self) -> io::Result<bool>;
 }
 
 impl Peek for TcpStream {
-    async fn begins_secure(&self) -> io::Result<bool> {
+    async fn starts_with_tls(&self) -> io::Result<bool> {
         self.async_io(Interest::READABLE, || first_byte_is_handshake(self)).await
     }
 }
 
 impl Peek for UnixStream {
-    async fn begins_secure(&self) -> io::Result<bool> {
+    async fn starts_with_tls(&self) -> io::Result<bool> {
         self.async_io(Interest::READABLE, || first_byte_is_handshake(self)).await
     }
 }

@@ -48,7 +48,7 @@ async fn yield_to_tasks() {
 struct SilentSocket;
 
 impl Peek for SilentSocket {
-    async fn begins_secure(&self) -> io::Result<bool> {
+    async fn starts_with_tls(&self) -> io::Result<bool> {
         std::future::pending().await
     }
 }
@@ -57,9 +57,9 @@ impl Peek for SilentSocket {
 async fn where_plain_and_secure_share_an_address_the_first_byte_has_that_time_too() {
     let (_directory, secured) = acceptor();
     let started_at = tokio::time::Instant::now();
-    assert_eq!(secured.begins_secure(&SilentSocket).await.ok(), Some(None));
+    assert_eq!(secured.starts_with_tls(&SilentSocket).await.ok(), Some(None));
     assert_eq!(started_at.elapsed().as_secs(), HANDSHAKE_TIMEOUT.as_secs());
-    let mut waiting = Box::pin(secured.begins_secure(&SilentSocket));
+    let mut waiting = Box::pin(secured.starts_with_tls(&SilentSocket));
     tokio::select! {
         biased;
         _ = waiting.as_mut() => unreachable!("the client sends nothing"),

@@ -90,7 +90,7 @@ async fn serve(
             let stream = TcpStream::from_std(stream).ok()?;
             let remote = stream.peer_addr().ok().map(etched_net::tcp::canonical);
             match &endpoint.tls {
-                Some(tls) if !endpoint.plain || tls.begins_secure(&stream).await.ok()?? => {
+                Some(tls) if !endpoint.plain || tls.starts_with_tls(&stream).await.ok()?? => {
                     serve_http(tls.accept(stream, remote).await?.stream, &endpoint, pages).await
                 }
                 _ => serve_http(stream, &endpoint, pages).await,

@@ -112,8 +112,8 @@ impl TlsSettings {
     /// The acceptor for the addresses of a service. None if there is no certificate.
     pub(crate) fn acceptor(&self, service: Service) -> Option<TlsAcceptor> {
         Some(match service {
-            Service::Http(PortKind::Peer) => self.peer.as_ref()?.acceptor.comparing_names(),
-            Service::Http(PortKind::Metrics) => self.client.as_ref()?.acceptor.comparing_names(),
+            Service::Http(PortKind::Peer) => self.peer.as_ref()?.acceptor.with_name_check(),
+            Service::Http(PortKind::Metrics) => self.client.as_ref()?.acceptor.with_name_check(),
             Service::Http(PortKind::Client) | Service::GrpcAndHttp | Service::Grpc => {
                 self.client.as_ref()?.acceptor.clone()
             }

@@ -79,7 +79,7 @@ impl PortTls {
             "cipher-suites" = info.cipher_suites.join(","),
             "starting with {port} TLS"
         );
-        let acceptor = TlsAcceptor::new(Server::new(info)?.renewing_for(expected), port);
+        let acceptor = TlsAcceptor::new(Server::new(info)?.with_renewal_checks(expected), port);
         Ok(Some(Self { port, acceptor, client: None, generated }))
     }
 
@@ -102,7 +102,7 @@ pub(super) fn peer_tls_client(
 ) -> Result<Client, Error> {
     // A certificate used only for outgoing connections needs no host names.
     let urls = if info.client_cert_file.is_none() { &config.advertise_peer_urls[..] } else { &[] };
-    let client = Client::new(info, is_generated)?.renewing_for(expected(urls, true));
+    let client = Client::new(info, is_generated)?.with_renewal_checks(expected(urls, true));
     match &config.peer_server_name {
         Some(name) => client.with_server_name(name),
         None => Ok(client),

@@ -14,8 +14,8 @@ impl Member {
         directory.serve(&directory.client_ca.issue(member_params));
         let info = TlsInfo { allowed_cn: vec!["m".to_owned()], ..directory.info() };
         let expected = Expected { hosts: vec!["localhost".to_owned()], is_mutual: true };
-        let client = Client::new(&info, false).unwrap().renewing_for(expected.clone());
-        Self(client, Server::new(info).unwrap().renewing_for(expected))
+        let client = Client::new(&info, false).unwrap().with_renewal_checks(expected.clone());
+        Self(client, Server::new(info).unwrap().with_renewal_checks(expected))
     }
 
     fn can_connect(&self) -> bool {
